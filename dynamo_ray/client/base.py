@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-from collections.abc import Callable, Coroutine, Hashable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Hashable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -106,8 +106,12 @@ class BaseClient:
     async def _write(self, row: Row, options: BatchOptions) -> Written:
         """Send a put or delete: at once from C if the client is idle, and else in a batch."""
         sender: Sender | None = self._shared.single_requests.sender
-        future = None if sender is None else sender.submit(row, options)
         in_flight = self._in_flight
+        future: Awaitable[Any] | None
+        if row[2] is None:
+            future = self._shared.puts.one(row, options, in_flight)
+        else:
+            future = None if sender is None else sender.submit(row, options)
         in_flight.count += 1  # quicker than `with`
         try:
             result = await (future or self._shared.puts.add(row, options, in_flight))

@@ -244,8 +244,6 @@ class Coordinator:
     waiting: int
     deletes: int
     recent_ms: int
-    remember_ms: int
-    unmarked_quorum: int
     time_offset_s: float
     exact_quorum: int
     has_timer: int
@@ -284,6 +282,7 @@ class Coordinator:
         distance_s: float,
         inline: InlineConnection | None = None,
         rank: int = 0,
+        node: bytes = b"",
         /,
     ) -> None: ...
     def begin(self, now: float, wall_ms: int, /) -> None: ...
@@ -295,7 +294,6 @@ class Coordinator:
         kind: int,
         is_strict: bool,
         quorum: int,
-        mint_by_ms: int = 0,
         /,
     ) -> int: ...
     def submit_frames(self, admit: _Admit, chunk: bytes, /) -> int: ...
@@ -394,8 +392,7 @@ class Sender:
     waiting: int
     contended_at: float
     late_s: float
-    window_s: float
-    large_window_s: float
+    life_s: float
     sent_at: float
     default_s: float
     late_at: float

@@ -11,7 +11,7 @@ from struct import Struct, calcsize
 
 from dynamo_ray.core import frame_layouts as frames
 from dynamo_ray.core import lateness, pace
-from dynamo_ray.core.client import attempts, call, coordinators, mint_windows
+from dynamo_ray.core.client import attempts, call, coordinators
 from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
 from dynamo_ray.core.exact import ballots, bulk_rules, content, due_index, gc_rules, version_floors
 from dynamo_ray.core.membership import detector
@@ -29,6 +29,7 @@ from dynamo_ray.core.versions import (
     expiry,
     mint,
     self_contained,
+    tickets,
     version,
 )
 
@@ -50,7 +51,7 @@ def formats_header() -> str:
         "LOG_BATCH": frames.BATCH,
         "LOG_DELTAS": frames.DELTAS,
         **_kinds(messages, "Mint Merge Fetch Minted Merged Fetched"),
-        **_kinds(messages, "ClientPut ClientGet PutDone GetDone"),
+        **_kinds(messages, "ClientPut ClientGet ClientClocks PutDone GetDone"),
         **_kinds(exact, "FetchExact FetchedExact ClientExact ExactDone Operate"),
         **version.Kind.__members__,
         **{f"SHAPE_{shape.name}": shape for shape in columns.Shape},
@@ -87,8 +88,8 @@ def formats_header() -> str:
         "TTL_MAX_MS": expiry.TTL_MAX_MS,
         "MAX_ENCODED_TTL": expiry.MAX_ENCODED_TTL,
         "MAX_IDLE_MARKS": duplicate_puts.MAX_IDLE_MARKS,
-        "RESERVED_MARKS": duplicate_puts.RESERVED_MARKS,
-        **{f"SEEN_{kind.name}": kind for kind in duplicate_puts.Seen},
+        "MAX_EXTRA_DOTS": mint.MAX_EXTRA_DOTS,
+        "ISSUER_SIZE": tickets.ISSUER_BYTES,
         "SELF_CONTAINED": self_contained.SELF_CONTAINED,
         "MARKED_MS": self_contained.MARKED_MS,
         "SKEW_MS": dates.SKEW_MS,
@@ -99,9 +100,6 @@ def formats_header() -> str:
         "MIN_PATIENCE_S": attempts.MIN_PATIENCE_S,
         "MAX_PATIENCE_S": attempts.MAX_PATIENCE_S,
         "MIN_TIMEOUT_S": call.MIN_TIMEOUT_S,
-        "LAPSE_COST": mint_windows.LAPSE_COST,
-        "LARGE_REQUEST_BYTES": mint_windows.LARGE_BYTES,
-        "ROUNDING_S": lateness.ROUNDING_S,
         "PING_SHARE": coordinators.SHARE,
         "MAX_HEDGED_KEYS": lateness.MAX_KEYS,
         "OVERDUE_S": lateness.OVERDUE_S,

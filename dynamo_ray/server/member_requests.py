@@ -2,12 +2,11 @@
 
 from collections.abc import Callable
 from functools import partial
-from math import floor, inf
+from math import floor
 from typing import Any
 
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
 from dynamo_ray.core.messages.messages import Code, Refused
-from dynamo_ray.process import runtime
 from dynamo_ray.wire.errors import Failure
 from dynamo_ray.wire.peers import Peer
 
@@ -23,13 +22,11 @@ def ask(
     timeout_s: float,
     on_end: Callable[[Any], None],
     straggler_s: float = 0.0,
-    start_by: float = inf,
 ) -> int:
     """Send a request to `peer`, and call `on_end` once with the reply or a Failure.
 
-    The peer ignores the request after `timeout_s`, or after the monotonic time `start_by`. This
-    side waits for `timeout_s` and an extra `straggler_s`, in case a reply is still in transit.
-    Returns the call's id, or 0 if the request was not sent.
+    The peer ignores the request after `timeout_s`. This side waits for an extra `straggler_s`, in
+    case a reply is still in transit. Returns the call's id, or 0 if the request was not sent.
     """
     if peer is None or peer.connection is None:
         if peer is not None:
@@ -37,10 +34,8 @@ def ask(
         on_end(Failure.UNSENT)
         return 0
     connection = peer.connection
-    # The clocks are read in this order so that a pause of the process cannot prolong the time.
-    remote_ms = connection.remote_expiry(0)
-    left_s = timeout_s if start_by == inf else min(timeout_s, start_by - runtime.monotonic())
-    fields: tuple[Any, ...] = (remote_ms + floor(left_s * 1000), epoch, *to_fields(message))
+    expiry = connection.remote_expiry(floor(timeout_s * 1000))
+    fields: tuple[Any, ...] = (expiry, epoch, *to_fields(message))
     return connection.call(message.KIND, fields, decoding(on_end), on_end, timeout_s + straggler_s)
 
 

@@ -8,17 +8,12 @@ from contextlib import contextmanager
 from typing import Any
 from unittest.mock import patch
 
-from dynamo_ray.core.messages.encoding import to_fields
 from dynamo_ray.core.messages.kinds import ACTIVITY, NAME, RELAY
-from dynamo_ray.core.messages.messages import ClientPut, ClientTraced
-from dynamo_ray.core.messages.options import NO_OPTIONS
 from dynamo_ray.process import runtime
 from dynamo_ray.process.worker_thread import WorkerThread
 from dynamo_ray.server.coordinator.server import CoordinatorServer
 from dynamo_ray.testing import unmocked
 from dynamo_ray.wire.connections import Connection
-
-_WINDOW_AT = len(to_fields(ClientPut((), (), (), (), (), NO_OPTIONS._replace(mint_by_ms=1)))) - 1
 
 
 class _Thread(threading.local):
@@ -47,15 +42,6 @@ def use_members_time() -> None:
     asyncio.get_running_loop().set_default_executor(threads)
 
 
-def _later(kind: int, body: list[Any], by_ms: int) -> list[Any]:
-    """Return the fields of a request, with the times among its options moved."""
-    if kind == ClientTraced.KIND:
-        return [body[0], _later(body[0], body[1], by_ms)]
-    if kind != ClientPut.KIND:
-        return body
-    return [*body[:_WINDOW_AT], *(time_ms + by_ms for time_ms in body[_WINDOW_AT:])]
-
-
 class Clock:
     """Runs `ahead_s` ahead of the system's clocks.
 
@@ -70,13 +56,13 @@ class Clock:
         self.ahead_s = 0.0
 
     def translate_deadlines(self, coordinator: CoordinatorServer) -> None:
-        """Make `coordinator` convert each request's deadline and window to the members' time."""
+        """Make `coordinator` convert each request's deadline to the members' time."""
         handle = coordinator.on_message
 
         def on_message(connection: Any, call: int, kind: int, fields: list[Any]) -> None:
             if kind not in (ACTIVITY, NAME, RELAY):  # these have no deadline
                 ahead_ms, (expires_ms, *body) = int(self.ahead_s * 1000), fields
-                fields = [expires_ms + ahead_ms, *_later(kind, body, ahead_ms)]
+                fields = [expires_ms + ahead_ms, *body]
             handle(connection, call, kind, fields)
 
         # An interceptor would take the requests before `on_message` sees them.

@@ -56,10 +56,6 @@ class Channel(Protocol):
         """Return the time `timeout_ms` from now, in ms on the remote member's monotonic clock."""
         raise NotImplementedError
 
-    def earliest_remote_ms(self) -> int:
-        """Return a time that the remote member's monotonic clock has certainly reached."""
-        return self.remote_expiry(0)
-
     def set_address(self, address: tuple[str, int]) -> None:
         return
 

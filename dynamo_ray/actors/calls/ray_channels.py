@@ -111,7 +111,7 @@ class RayChannel(Channel):
         with contextlib.suppress(ray.exceptions.RayError, TimeoutError):
             reading_ms = await _reading_of(handle)
             is_quick = time.monotonic() < began + QUICK_S
-            if (is_quick or reading_ms >= self.earliest_remote_ms()) and self._handle is handle:
+            if (is_quick or reading_ms >= self._earliest_remote_ms()) and self._handle is handle:
                 self.take_reading(reading_ms)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
@@ -126,7 +126,7 @@ class RayChannel(Channel):
             return 0
         return self._reading_ms + int((time.monotonic() - self._reading_at) * 1000) + timeout_ms
 
-    def earliest_remote_ms(self) -> int:
+    def _earliest_remote_ms(self) -> int:
         # Only calls renew the reading, so it may be days old.
         return self.remote_expiry(-int((time.monotonic() - self._reading_at) * 1000 * MAX_DRIFT))
 

@@ -19,6 +19,7 @@ from dynamo_ray.client.exact.operations import ExactResult, ForgottenError, foun
 from dynamo_ray.client.results import ExactFound, Found, Written, as_written
 from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.keyed_senders import KeyedSenders
+from dynamo_ray.client.transport.reading_first import after_read, left_of, read_of, result_after
 from dynamo_ray.client.transport.single_requests import SingleRequests
 from dynamo_ray.core.client.exact import ExactWrite
 from dynamo_ray.core.client.ids import IdGenerator
@@ -133,6 +134,17 @@ class DirectCalls:
         return None if result is None else as_written(result)
 
     def _send(self, row: Row, options: BatchOptions, is_exact: bool = False) -> Any:
+        if is_exact or len(row) == 1 or row[2] is not None:
+            return self._send_one(row, options, is_exact)
+        began = runtime.monotonic()
+        if (read := self._send_one(read_of(row), options, False)) is None:
+            return None
+        row, options = after_read(row, read), left_of(options, runtime.monotonic() - began)
+        if (result := self._send_one(row, options, False)) is None:
+            result = self.background.run(self.requests.put_in_loop(row, options), self.user)
+        return result_after(read, result)
+
+    def _send_one(self, row: Row, options: BatchOptions, is_exact: bool) -> Any:
         result = self._send_if_lent(row, options, is_exact)
         if result is not False:
             return result

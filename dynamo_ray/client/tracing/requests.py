@@ -18,14 +18,26 @@ from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.channels import Channel, OnReply
 from dynamo_ray.client.transport.failover import Request, encoded
 from dynamo_ray.client.transport.flow_control import FlowControl
-from dynamo_ray.client.transport.operations import GetOperations, OperationKind, PutOperations
+from dynamo_ray.client.transport.operations import (
+    ClockOperations,
+    GetOperations,
+    OperationKind,
+    PutOperations,
+)
 from dynamo_ray.client.transport.reply_errors import error_of_key, error_of_request
 from dynamo_ray.client.transport.shared_sessions import SharedSession
 from dynamo_ray.core.client import attempts
 from dynamo_ray.core.client.call import Answer
 from dynamo_ray.core.client.replies import has_writes
 from dynamo_ray.core.messages.exact import ClientExact, Kind
-from dynamo_ray.core.messages.messages import ClientPut, ClientTraced, Code, Refused, Traced
+from dynamo_ray.core.messages.messages import (
+    ClientClocks,
+    ClientPut,
+    ClientTraced,
+    Code,
+    Refused,
+    Traced,
+)
 from dynamo_ray.errors import WrongTypeError
 from dynamo_ray.process import runtime
 from dynamo_ray.wire.errors import Failure
@@ -54,7 +66,7 @@ class TracedSession(SharedSession):
         self.traffic = traffic = FlowControl(shared.session, shared.loop)
         self.add_on_state = shared.add_on_state
         terms = traffic, partial(_TracedRequest, on_trace)
-        self.puts, self.gets = _Puts(*terms), _Gets(*terms)
+        self.puts, self.gets = _Puts(_Clocks(*terms), *terms), _Gets(*terms)
         self.exact_gets, self.exact_writes = _ExactGets(*terms), _ExactWrites(*terms)
         self.turns, self.exact_locks = shared.turns, shared.exact_locks
         self.waits = shared.waits
@@ -72,6 +84,10 @@ class _Unbatched(OperationKind):
         future: asyncio.Future[Any] = loop.create_future()
         self.request_for(row, options, future, loop.time()).send()
         return future
+
+
+class _Clocks(_Unbatched, ClockOperations):
+    pass
 
 
 class _Puts(_Unbatched, PutOperations):
@@ -124,7 +140,7 @@ class _TracedRequest(Request):
         message, settings = self.message, self.session.settings
         if isinstance(message, ClientExact):
             needed = settings.n // 2 + 1
-        elif isinstance(message, ClientPut):
+        elif isinstance(message, ClientPut | ClientClocks):
             needed = message.options.quorum or settings.w
         else:
             needed = message.options.quorum or settings.r
@@ -222,4 +238,4 @@ def operation_of(message: Any) -> str:
         return f"exact {kinds.pop() if len(kinds) == 1 else 'write'}"
     if isinstance(message, ClientPut):
         return "delete" if all(value is None for value in message.values) else "put"
-    return "get"
+    return "clock" if isinstance(message, ClientClocks) else "get"

@@ -5,18 +5,18 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from functools import partial
 from hashlib import blake2b
-from math import floor
 from typing import Any
 
 from dynamo_ray.client.transport.batching import OnAnswer
 from dynamo_ray.client.transport.channels import EXCHANGE_S, Channel
 from dynamo_ray.client.transport.flow_control import FlowControl
 from dynamo_ray.client.transport.session import Session
-from dynamo_ray.core.client.attempts import Attempt, Reason
+from dynamo_ray.core.client.attempts import Attempt
 from dynamo_ray.core.client.call import UNREACHED, Answer, Call, Effects, Ping
 from dynamo_ray.core.client.replies import REPLIES
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
 from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.process import runtime
 from dynamo_ray.wire.calls import Callbacks
 from dynamo_ray.wire.errors import Failure
 
@@ -53,16 +53,16 @@ class Request:
             session.opening.add_done_callback(lambda _: self.send())
             return
         session.begun()
-        ordered, now = session.ordered(call.message.keys), self.traffic.loop.time()
+        ordered, now = session.ordered(call.message.keys), self._now()
         if not ordered and session.channels.can_open:
             self._perform(call.start_later(now))
         else:
             self._perform(call.start(ordered[0] if ordered else None, now))
 
-    def resume(self, channel: Channel, window_s: float) -> tuple[*Callbacks, float]:
+    def resume(self, channel: Channel) -> tuple[*Callbacks, float]:
         """Take over an attempt that the fast path has sent. Return how to await its reply."""
         self.traffic.session.begun()
-        (attempt,) = self.call.start(channel, self.call.since, window_s)
+        (attempt,) = self.call.start(channel, self.call.since)
         assert isinstance(attempt, Attempt)
         self._count(attempt)
         self._perform([])
@@ -70,10 +70,16 @@ class Request:
 
     def on_wake(self, now: float) -> None:
         heard = [channel for channel, is_heard in self._pings if is_heard()]
+        self.traffic.timeouts.on_wall_time(runtime.wall_s(), now)
         effects = self.call.on_wake(heard, now)
         for channel, _ in self._pings:
             self.traffic.session.refresh_if_unhealthy(channel)
         self._perform(effects)
+
+    def _now(self) -> float:
+        now = self.traffic.loop.time()
+        self.traffic.timeouts.on_wall_time(runtime.wall_s(), now)
+        return now
 
     def _perform(self, effects: Effects[Channel]) -> None:
         for effect in effects:
@@ -96,7 +102,7 @@ class Request:
 
     def _send(self, attempt: Attempt[Channel]) -> None:
         if (here := self.traffic.channels.here) is not None:
-            here.ask(_with_window(attempt), attempt.timeout_s, partial(self._on_reply, attempt))
+            here.ask(attempt.message, attempt.expires_in_s, partial(self._on_reply, attempt))
         else:
             kind, fields = encoded(attempt)
             # It arrives in `CoordinatorServer.on_message` (server/coordinator/server.py).
@@ -117,7 +123,7 @@ class Request:
         traffic.channels.ended(channel, len(attempt.rows))
         if isinstance(reply, Refused) and reply.code == Code.NOT_READY:
             traffic.session.redialling.on_not_ready(channel)
-        effects = self.call.on_reply(attempt, reply, traffic.loop.time())
+        effects = self.call.on_reply(attempt, reply, self._now())
         if isinstance(reply, Refused):
             traffic.session.refresh_if_unhealthy(channel)
             if reply.code == Code.EXPIRED:
@@ -127,7 +133,7 @@ class Request:
     def _on_failure(self, attempt: Attempt[Channel], failure: Failure) -> None:
         traffic, why = self.traffic, LOCAL_REFUSALS.get(failure, UNREACHED)
         traffic.channels.ended(attempt.coordinator, len(attempt.rows))
-        effects = self.call.on_failure(attempt, failure.maybe_received, traffic.loop.time(), why)
+        effects = self.call.on_failure(attempt, failure.maybe_received, self._now(), why)
         traffic.session.refresh_if_unhealthy(attempt.coordinator)
         traffic.session.hurry_if_unconnected()
         self._perform(effects)
@@ -138,7 +144,7 @@ class Request:
             traffic.timer.discard(self)
             traffic.session.ended()
         if held is not None:
-            traffic.ended(*held, None if answer.reason is Reason.SECOND_PUT else answer.reply)
+            traffic.ended(*held, answer.reply)
         self.on_answer(answer)
         if held is not None:
             traffic.check_idle()  # only now, because an answered batch begins a burst
@@ -146,22 +152,8 @@ class Request:
 
 def encoded(attempt: Attempt[Channel]) -> tuple[int, tuple[Any, ...]]:
     """Return the kind and the fields of an attempt's request."""
-    expiry = attempt.coordinator.remote_expiry(round(attempt.timeout_s * 1000))
-    return attempt.message.KIND, (expiry, *to_fields(_with_window(attempt)))
-
-
-def _with_window(attempt: Attempt[Channel]) -> Any:
-    """Return an attempt's request, with its window and its beginning on the coordinator's clock."""
-    message = attempt.message
-    if not attempt.window_s:
-        return message
-    # The clocks are read in this order so that a pause of the process cannot prolong the window.
-    remote_ms = attempt.coordinator.earliest_remote_ms()
-    now = asyncio.get_running_loop().time()
-    mint_by_ms = max(1, remote_ms + floor((attempt.mint_by - now) * 1000))
-    began_ms = 0 if attempt.began is None else remote_ms + floor((attempt.began - now) * 1000)
-    options = message.options._replace(mint_by_ms=mint_by_ms, began_ms=max(0, began_ms))
-    return message.with_options(options)
+    expiry = attempt.coordinator.remote_expiry(round(attempt.expires_in_s * 1000))
+    return attempt.message.KIND, (expiry, *to_fields(attempt.message))
 
 
 def _decoded(kind: int, fields: list[Any]) -> Any:

@@ -28,12 +28,20 @@ from dynamo_ray.client.transport.channels import Channel
 from dynamo_ray.client.transport.expiry_timer import ExpiryTimer
 from dynamo_ray.client.transport.failover import Request
 from dynamo_ray.client.transport.flow_control import FlowControl
+from dynamo_ray.client.transport.reading_first import (
+    after_read,
+    after_reads,
+    left_of,
+    read_of,
+    result_after,
+)
 from dynamo_ray.client.transport.reply_errors import error_of_key, error_of_request
 from dynamo_ray.core.client.call import Answer, Call
 from dynamo_ray.core.client.replies import columns_of, with_columns
 from dynamo_ray.core.client.timeouts import DefaultTimeout
 from dynamo_ray.core.client.window import KEY_WEIGHT
 from dynamo_ray.core.messages.messages import (
+    ClientClocks,
     ClientGet,
     ClientPut,
     Failure,
@@ -365,10 +373,83 @@ class _Part:
             self.results.set_result(self.kind.settled(answer.reply, count, self.results_of))
 
 
+class ClockOperations(OperationKind):
+    """Reads the contexts of puts whose callers have given none (reading_first.py)."""
+
+    is_write = False
+
+    def message(self, columns: Columns, options: BatchOptions) -> ClientClocks:
+        return ClientClocks(columns[0], options.request)
+
+    def results(self, reply: GetDone) -> list[Any]:
+        return list(zip(reply.states, reply.macs, reply.flags, strict=True))
+
+    def error_of_request(self, refused: Refused) -> DynamoError:
+        return error_of_request(refused, False, self._settings.w, self._traffic.retry_after_s)
+
+
 class PutOperations(OperationKind):
-    """Sends puts and deletes, each given as a tuple (key, value, context, put id, TTL in ms)."""
+    """Sends puts and deletes, each given as a tuple (key, value, context, put id, TTL in ms).
+
+    `single_requests` has the fast path's sender, if there is one.
+    """
 
     is_write = True
+    single_requests: Any = None
+
+    def __init__(
+        self, clocks: ClockOperations, traffic: FlowControl, driver: Driver = Request
+    ) -> None:
+        super().__init__(traffic, driver)
+        self.clocks = clocks
+
+    async def one(self, row: Row, options: BatchOptions, client: Hashable = None) -> Any:
+        """Send a put without a context."""
+        self.check(row)
+        began = self.timer.now()
+        read = await self._submit(self.clocks, read_of(row), options, client)
+        options = left_of(options, self.timer.now() - began)
+        return result_after(read, await self._submit(self, after_read(row, read), options, client))
+
+    def _submit(
+        self, kind: OperationKind, row: Row, options: BatchOptions, client: Hashable
+    ) -> asyncio.Future[Any]:
+        sender = self.single_requests and self.single_requests.sender
+        return (sender and sender.submit(row, options)) or kind.add(row, options, client)
+
+    async def many(
+        self,
+        columns: Columns,
+        options: BatchOptions,
+        since: float | None = None,
+        results_of: ResultsOf | None = None,
+    ) -> list[Any]:
+        keys, contexts = columns[0], columns[2]
+        if None not in contexts:
+            return await super().many(columns, options, since, results_of)
+        since = self._traffic.loop.time() if since is None else since
+        results = await self._read(keys, contexts, options, since)
+        rows, reads = list(range(len(keys))), results
+        if types_of(results) != {tuple}:  # a put whose read has failed is not sent
+            rows = [row for row in rows if type(results[row]) is tuple]
+            reads, *picked = ([column[row] for row in rows] for column in (results, *columns))
+            columns = tuple(picked)
+        written = await super().many(after_reads(columns, reads), options, since, results_of)
+        if reads is results and not any(read[2] for read in reads):
+            return written
+        for row, read, result in zip(rows, reads, written, strict=True):
+            results[row] = result_after(read, result)
+        return results
+
+    async def _read(
+        self, keys: Sequence[bytes], contexts: Sequence[Any], options: BatchOptions, since: float
+    ) -> list[Any]:
+        """Return a `Read` or an error for each key. A given context counts as one that was read."""
+        if contexts.count(None) == len(keys):
+            return await self.clocks.many((keys,), options, since)
+        wanted = [key for key, context in zip(keys, contexts, strict=True) if context is None]
+        found = iter(await self.clocks.many((wanted,), options, since))
+        return [next(found) if context is None else (None, context, False) for context in contexts]
 
     def message(self, columns: Columns, options: BatchOptions) -> ClientPut:
         keys, values, contexts, put_ids, ttls_ms = columns

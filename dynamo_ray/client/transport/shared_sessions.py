@@ -13,7 +13,7 @@ from weakref import WeakValueDictionary
 from dynamo_ray.client.exact.operations import ExactGets, ExactWrites
 from dynamo_ray.client.exact.waits import SessionWaits
 from dynamo_ray.client.transport.flow_control import FlowControl
-from dynamo_ray.client.transport.operations import GetOperations, PutOperations
+from dynamo_ray.client.transport.operations import ClockOperations, GetOperations, PutOperations
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.client.transport.single_requests import SingleRequests
 from dynamo_ray.client.update_queue import UpdateQueue
@@ -26,13 +26,14 @@ class SharedSession:
         self.session = session
         self.loop = asyncio.get_running_loop()
         self.traffic = FlowControl(session)
-        self.puts = PutOperations(self.traffic)
+        self.puts = PutOperations(ClockOperations(self.traffic), self.traffic)
         self.gets = GetOperations(self.traffic)
         self.exact_gets = ExactGets(self.traffic)
         self.exact_writes = ExactWrites(self.traffic)
         self.single_requests = SingleRequests(
             self.traffic, self.puts, self.gets, self.exact_gets, self.exact_writes
         )
+        self.puts.single_requests = self.single_requests
         self.turns = UpdateQueue(self.loop)
         self.add_on_state: dict[type, Any] = {}  # each object under its class
         self.exact_locks = UpdateQueue(self.loop)

@@ -11,14 +11,15 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from dynamo_ray.client.arguments import Row
+from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.channels import Channel
 from dynamo_ray.client.transport.flow_control import FlowControl
 from dynamo_ray.client.transport.keyed_senders import KeyedSenders
-from dynamo_ray.client.transport.operations import OperationKind
+from dynamo_ray.client.transport.operations import OperationKind, PutOperations
 from dynamo_ray.core.client.attempts import MAX_PATIENCE_S, MIN_PATIENCE_S
-from dynamo_ray.core.client.mint_windows import LARGE_BYTES
 from dynamo_ray.core.messages.exact import ClientExact, Operate
-from dynamo_ray.core.messages.messages import ClientGet, ClientPut
+from dynamo_ray.core.messages.messages import ClientClocks, ClientGet, ClientPut
 from dynamo_ray.native import module
 from dynamo_ray.process import runtime
 from dynamo_ray.wire.connections import Connection
@@ -38,7 +39,7 @@ class SingleRequests:
     def __init__(
         self,
         traffic: FlowControl,
-        puts: OperationKind,
+        puts: PutOperations,
         gets: OperationKind,
         exact_gets: OperationKind,
         exact_writes: OperationKind,
@@ -50,6 +51,7 @@ class SingleRequests:
         self._here: object = traffic.channels.here
         self._kinds = {
             ClientGet.KIND: gets,
+            ClientClocks.KIND: puts.clocks,
             ClientPut.KIND: puts,
             ClientExact.KIND: exact_gets,
             Operate.KIND: exact_writes,
@@ -62,6 +64,10 @@ class SingleRequests:
         if self._compiled is not None:
             traffic.on_busy = self._on_busy
             traffic.session.on_lost = self._on_lost
+
+    async def put_in_loop(self, row: Row, options: BatchOptions) -> Any:
+        """Send a blocking caller's put, whose thread has lost the socket since the put's read."""
+        return await self._kinds[ClientPut.KIND].add(row, options)
 
     def lend(self) -> None:
         """Lend idle sockets to the threads of blocking calls, which bypass the event loop."""
@@ -150,8 +156,7 @@ class SingleRequests:
     def _set_timeouts(self, sender: Any, channel: Channel) -> None:
         coordinators, now = self._coordinators, self._traffic.loop.time()
         sender.late_s = coordinators.ping_after_s(channel)
-        sender.window_s = coordinators.window_s(channel, 0)
-        sender.large_window_s = coordinators.window_s(channel, LARGE_BYTES + 1)
+        sender.life_s = self._traffic.session.settings.times.timeout_max_s
         sender.takes_degraded_gets = now < coordinators.settled_until
         sender.takes_degraded_puts = now < coordinators.stays_until
         sender.default_s = self._traffic.timeouts.default_s(now)
@@ -174,6 +179,7 @@ class SingleRequests:
     def _begin(self, connection: Connection, channel: Channel) -> None:
         # Mark the channel as busy, so that it stays open even if its coordinator leaves.
         self._traffic.session.channels.begun(channel, 1)
+        self._traffic.timeouts.on_wall_time(runtime.wall_s(), self._traffic.loop.time())
         if not self._polled:
             self._polls_at = self._traffic.loop.time() + POLL_S
         self._polled[connection] = channel
@@ -208,6 +214,7 @@ class SingleRequests:
         self._schedule()
 
     def _poll(self, now: float) -> None:
+        self._traffic.timeouts.on_wall_time(runtime.wall_s(), now)
         for connection, channel in tuple(self._polled.items()):
             self._poll_sender(connection, channel, now)
         for connection, channel in self._polled.items():  # only now, so the estimate is made once
@@ -227,7 +234,6 @@ class SingleRequests:
             self._traffic.on_latencies(quickest_s, slowest_s)
             self._coordinators.budget.requests += count
             self._coordinators.on_answers(channel, count, quickest_s, slowest_s, now)
-            self._coordinators.on_round_trip(channel, slowest_s, now)
             session.channels.on_operations(count)
         sender.is_used = bool(count or sender.waiting or sender.has_socket)
         if not sender.is_used:
@@ -256,12 +262,12 @@ class SingleRequests:
             self._resume_one(connection, channel, pending)
 
     def _resume_one(self, connection: Connection, channel: Channel, pending: Any) -> None:
-        kind, row, options, waiter, call, sent_at, window_s = pending
-        age_s = runtime.monotonic() - sent_at  # first, so that a pause cannot shorten the window
+        kind, row, options, waiter, call, sent_at = pending
+        age_s = runtime.monotonic() - sent_at
         sent_at = self._traffic.loop.time() - age_s  # the two clocks may differ
         future = waiter if isinstance(waiter, asyncio.Future) else waiter()
         request = self._kinds[kind].request_for(row, options, future, sent_at)
-        connection.await_call(call, *request.resume(channel, window_s))
+        connection.await_call(call, *request.resume(channel))
 
 
 def _is_free(sender: Any) -> bool:

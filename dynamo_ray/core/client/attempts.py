@@ -11,8 +11,6 @@ attempt is SILENT if a ping has no answer within `max_patience_s`. A call's firs
   time. Where answers take under 5 ms, the ping leaves after 7.5 ms, and the hedge after 15 ms.
 - OVERDUE, if it has used much of its time-out: the coordinator's links to the nodes may be stalled.
 
-A put of small values with a long window is SILENT or OVERDUE only once half of that is over.
-
 If the nodes were the cause of an OVERDUE attempt after all, a resent put takes up to twice as long,
 until the estimate of the usual time has followed. A coordinator answers pings in C, or the pings
 after one short stall could keep a large cluster slow.
@@ -21,14 +19,14 @@ after one short stall could keep a large cluster slow.
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from enum import Enum
+from math import inf
 from typing import Any
 
 from dynamo_ray.core.client.coordinators import C, Coordinator, Coordinators
-from dynamo_ray.core.client.mint_windows import LARGE_BYTES
 from dynamo_ray.core.lateness import MAX_KEYS, MAX_LATE_S
 from dynamo_ray.core.messages.exact import ClientExact, Kind
 from dynamo_ray.core.messages.messages import ClientGet, ClientPut
-from dynamo_ray.core.messages.sizes import KEY_COST, adds_many_siblings, size_of
+from dynamo_ray.core.messages.sizes import adds_many_siblings, size_of
 
 MIN_PATIENCE_S, MAX_PATIENCE_S = 0.05, 0.2
 OVERDUE_SHARE = 1 / 3  # of the time-out; the rest is left for a second coordinator
@@ -39,7 +37,6 @@ class Reason(Enum):
     """A reason to send keys again, the most urgent first. The table in call.py explains each."""
 
     FLAG = "flag"
-    LAPSED = "lapsed attempt"
     LATE = "late coordinator"
     OVERDUE = "overdue coordinator"
     SILENT = "silent coordinator"
@@ -47,7 +44,6 @@ class Reason(Enum):
     TOO_FEW_OWNERS = "too few owners"
     OVERLOAD = "overload"
     UPDATE = "update"
-    SECOND_PUT = "second put"
 
 
 def max_patience_s(timeout_s: float) -> float:
@@ -57,7 +53,7 @@ def max_patience_s(timeout_s: float) -> float:
 
 def small_size(request: Any) -> int:
     """Return the size of a request that may be hedged as soon as it is late, and otherwise 0."""
-    if type(request) not in (ClientGet, ClientPut, ClientExact) or len(request.keys) > MAX_KEYS:
+    if not isinstance(request, ClientGet | ClientPut | ClientExact) or len(request.keys) > MAX_KEYS:
         return 0
     if isinstance(request, ClientPut) and adds_many_siblings(request):
         return 0
@@ -84,9 +80,7 @@ class Attempt[C: Coordinator]:
     reason: Reason | None = None
     is_first: bool = False  # it is the only one since the call began anew, and was not given up
     is_traced: bool = False  # its reply waits for all nodes, so its duration means nothing
-    purpose: Reason | None = None  # its `reason`, or that of the lapsed attempt that it repeats
-    window_s: float = 0.0  # see mint_windows.py; 0 if it has no window
-    began: float | None = None  # when the call began, if the coordinator is told that
+    life_s: float = inf  # it expires after this time, if that is shorter than `timeout_s`
     is_given_up: bool = False  # it was found LATE, OVERDUE or SILENT, but a reply still counts
     wake_at: float = 0.0
     pinged: Sequence[C] = ()  # those to ping after `on_wake`, and whose answers the next one needs
@@ -98,8 +92,8 @@ class Attempt[C: Coordinator]:
         self.wake_at = self.sent_at + min(wait_s, MIN_PATIENCE_S)
 
     @property
-    def mint_by(self) -> float:
-        return self.sent_at + self.window_s
+    def expires_in_s(self) -> float:
+        return min(self.timeout_s, self.life_s)
 
     @property
     def _pings_at_once(self) -> bool:
@@ -118,13 +112,9 @@ class Attempt[C: Coordinator]:
         if now > due + waited_s:  # the event loop was blocked, and may have unread replies
             return None
         if late in heard:
-            if self._is_early(now) or not self._try_overdue_hedge(now):
+            if not self._try_overdue_hedge(now):
                 return None
             reason = Reason.OVERDUE
-        elif waited_s == most_s and self._is_early(now):
-            self.coordinators.on_silent(late, due - waited_s)
-            self._ping(now)
-            return None
         elif waited_s == most_s or self._try_hedge(bool(heard) or not compared, waited_s, now):
             self.coordinators.on_silent(late, due - waited_s)
             reason = Reason.SILENT if waited_s == most_s else Reason.LATE
@@ -134,13 +124,6 @@ class Attempt[C: Coordinator]:
             return None
         self.is_first, self.is_given_up = False, True
         return reason
-
-    def _is_early(self, now: float) -> bool:
-        """Return whether a hedge would only add load, since its answer must wait for the window."""
-        if now >= self.sent_at + self.window_s / 2 or {*self.message.contexts} != {None}:
-            return False
-        # Large values wait for a coordinator's link, which a hedge avoids if it leaves in time.
-        return size_of(self.message) - KEY_COST * len(self.rows) <= LARGE_BYTES
 
     def _ping(self, now: float) -> None:
         all_, one, size = self.coordinators, self.coordinator, small_size(self.message)
@@ -175,14 +158,6 @@ class Attempt[C: Coordinator]:
         explained_s = OVERDUE_FACTOR * all_.lateness.late_s(one, size) + all_.load_s
         is_overdue = waited_s >= max(explained_s, min(MAX_LATE_S, OVERDUE_SHARE * self.timeout_s))
         return size > 0 and is_overdue and all_.try_hedge(one, len(self.rows), now)
-
-    def on_minted_or_lapsed(self, is_lapsed: bool, now: float) -> None:
-        """Record this attempt's round trip, from which later windows are computed."""
-        if is_lapsed or not self.is_traced:
-            took_s = max(now - self.sent_at, self.window_s if is_lapsed else 0.0)
-            self.coordinators.on_round_trip(
-                self.coordinator, took_s, now, size_of(self.message), len(self.rows)
-            )
 
     def on_reply(self, now: float) -> None:
         """Report this attempt's duration to the record of the coordinators."""

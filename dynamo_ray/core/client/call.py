@@ -6,20 +6,16 @@ none. `_next` then acts on the most urgent reason:
 
     reason          after                                  goes to            how often
     FLAG            a hedged put's first attempt succeeds  the same one       once
-    LAPSED          a put has missed its window            the same one       until the deadline
     LATE, OVERDUE,  no reply yet (attempts.py); the        the least tried    ROUNDS times to each
       SILENT          attempt stays pending: a *hedge*
     FAILOVER        a lost connection or a refusal         the least tried    ROUNDS times to each
     TOO_FEW_OWNERS  no quorum, or a degraded read          an untried one     once
-    OVERLOAD        a refused key, a second refusal, or    any, after a pause until the deadline
-                      no quorum after an uncertain lapse
+    OVERLOAD        a refused key, or a second refusal     any, after a pause until the deadline
     UPDATE          an `update`'s write has timed out      any, after a pause UPDATE_TRIES in all
-    SECOND_PUT      a survivor (second_puts.py)            any                once
 
-The last three begin anew: no coordinator counts as tried, and a default time-out starts again.
-OVERLOAD does not while a write that may have been applied is still to be resent. A lapse starts a
-default time-out again too, until the call has gained two of them. While the client dials a load
-balancer again, FAILOVER goes on until the deadline.
+The last two begin anew: no coordinator counts as tried, and a default time-out starts again.
+OVERLOAD does not while a write that may have been applied is still to be resent. While the client
+dials a load balancer again, FAILOVER goes on until the deadline.
 
 A success closes its row, unless it is itself a reason. Replies to closed rows only inform the
 record of the coordinators. A cancelled row is not resent, but nothing is recalled.
@@ -31,10 +27,10 @@ These rules of docs/internals/invariants.md protect writes:
   leaves a marker in the key, which hides the put's duplicates once it is overwritten. A first
   attempt lacks the flag, so if it succeeds, its hedge could bring back an overwritten value. The
   call therefore repeats it before it answers: FLAG. If that fails, the first success stands, with
-  the limits of resent puts in docs/internals/rare-limits.md. A put without a context must wait for
-  its hedge anyway, whose reply makes that needless. So it is flagged only if that does not come.
-- no-late-mints: a put without a context is answered only when no attempt can be minted any more,
-  because each has a reply or its window is over (mint_windows.py).
+  the limits of resent puts in docs/internals/rare-limits.md.
+- joint-removal: no attempt may outlive the tombstone of what it wrote. So each expires within
+  `times.timeout_max_s`, and all within RESENT_FOR times as long after the first that may have been
+  applied.
 - known-outcomes: if any attempt may have written a row, its failure is an unknown outcome.
 
 The fast path sends a first attempt without this class, and hands it over when a ping is due or the
@@ -48,38 +44,27 @@ from math import inf
 from typing import Any
 
 from dynamo_ray.core.client import replies
-from dynamo_ray.core.client.attempts import MAX_PATIENCE_S, Attempt, Reason
+from dynamo_ray.core.client.attempts import Attempt, Reason
 from dynamo_ray.core.client.coordinators import C, Coordinator, Coordinators
 from dynamo_ray.core.client.exact import OUTCOME_UNKNOWN
-from dynamo_ray.core.client.mint_windows import (
-    OpenWindows,
-    after_lapse_s,
-    gather_s,
-    needs_window,
-    transfer_s,
-    within_s,
-)
 from dynamo_ray.core.client.misdated_puts import without_misdated
 from dynamo_ray.core.client.resends import ANEW, PAUSE_S, Resends
 from dynamo_ray.core.client.resends import ROUNDS as ROUNDS
-from dynamo_ray.core.client.second_puts import UNFINISHED, finished, second_put
-from dynamo_ray.core.client.timeouts import GRACE_S, Deadline, Timeouts, overall_s
+from dynamo_ray.core.client.timeouts import GRACE_S, Deadline, Timeouts
 from dynamo_ray.core.messages.exact import ExactDone
 from dynamo_ray.core.messages.messages import (
     ALWAYS_REFUSED,
     BUSY,
-    LAPSED,
     TRANSIENT,
     ClientPut,
     Code,
     PutDone,
     Refused,
 )
-from dynamo_ray.core.messages.sizes import size_of
 from dynamo_ray.core.messages.unions import ClientReply, ClientRequest
 from dynamo_ray.core.values import value
 
-UPDATE_TRIES = 5
+UPDATE_TRIES = RESENT_FOR = 5  # core/tombstones/collector.py relies on the second
 MIN_TIMEOUT_S = 0.01
 # Refusals that hold for earlier attempts too. What is bad or forbidden depends on the member.
 REFUSED_EVERYWHERE = ALWAYS_REFUSED - {Code.BAD_REQUEST, Code.FORBIDDEN}
@@ -97,10 +82,7 @@ class Ping[C: Coordinator]:
 
 @value
 class Answer:
-    """Effect: give the callers `reply`, except for `open_rows`, which begin anew for `reason`.
-
-    Without a reason, those rows only wait for a window's end.
-    """
+    """Effect: give the callers `reply`, except for `open_rows`, which begin anew for `reason`."""
 
     reply: ClientReply
     open_rows: Collection[int] = ()
@@ -114,13 +96,12 @@ class State(Enum):
     """The state of a call. Each value names what the call then waits for.
 
     NEW ──► WAITING ◄──► PAUSED
-               └──no row is open──► HOLDING ──no window is open──► ANSWERED
+               └──no row is open──► ANSWERED
     """
 
     NEW = "its start"
     WAITING = "a reply, or a reason to send open rows again"
     PAUSED = "the time to send open rows again"
-    HOLDING = "the end of the windows of its abandoned attempts"
     ANSWERED = "nothing"
 
 
@@ -144,10 +125,9 @@ class Call[C: Coordinator]:
     _pending: list[Attempt[C]] = field(default_factory=list)  # attempts that have not ended
     _watched: Attempt[C] | None = None  # the latest attempt, while it is pending
     _resends: Resends[C] = field(default_factory=Resends)
-    _windows: OpenWindows = field(default_factory=OpenWindows)
     _deadline: Deadline = field(init=False)
-    _until: float = inf  # the end of PAUSED or HOLDING; while WAITING, the time for a FLAG
-    _first_put: PutDone | None = None  # its reply, during the second put
+    _until: float = inf  # the end of PAUSED
+    _risked_at: float = inf  # when the first attempt left that may have been applied
 
     @property
     def is_answered(self) -> bool:
@@ -155,14 +135,14 @@ class Call[C: Coordinator]:
 
     @property
     def wake_at(self) -> float:
-        if self.state is State.PAUSED or self.state is State.HOLDING:
+        if self.state is State.PAUSED:
             return self._until
-        return min(self._deadline.at, self._until, self._watched.wake_at if self._watched else inf)
+        return min(self._deadline.at, self._watched.wake_at if self._watched else inf)
 
     def check_invariants(self, now: float) -> None:
         """Assert what holds after every event. Only tests and the simulator pay for this."""
         state, rows, pending = self.state, set(range(len(self.message.keys))), self._pending
-        is_decided = state in (State.HOLDING, State.ANSWERED)
+        is_decided = state is State.ANSWERED
         assert state is not State.NEW, "the first event starts the call"
         assert self._watched is None or self._watched in pending, "only a pending one is watched"
         assert self._open.keys() | self._maybe_applied <= rows, "all rows are the message's"
@@ -172,27 +152,19 @@ class Call[C: Coordinator]:
         assert state is not State.PAUSED or any(self._open.values()), "a resend ends a pause"
         for row, reason in self._open.items():
             assert reason or any(row in one.rows for one in pending), "no open row is forgotten"
-        for attempt in pending:
-            assert attempt in self._windows or not attempt.window_s, "only a reply closes a window"
-        if state is State.ANSWERED:
-            assert not self._windows.held_rows(now), "no node can mint an answered put"
-        if state is State.HOLDING:
-            assert self._until == self._windows.ends_at, "it holds as long as needed, and no longer"
         if isinstance(self.message, ClientPut) and not is_decided:
             codes = self._codes()
             resent = {row for row, why in self._open.items() if why and row not in codes}
-            allowed = {Reason.FLAG, Reason.LAPSED}
-            assert {self._open[row] for row in resent} <= allowed, "a success is only flagged"
+            assert {self._open[row] for row in resent} <= {Reason.FLAG}, "a success is only flagged"
 
     # ---- events
 
-    def start(self, first: C | None, now: float, window_s: float | None = None) -> Effects[C]:
-        """Make the first attempt. If the fast path has sent it, `window_s` is the one it chose."""
+    def start(self, first: C | None, now: float) -> Effects[C]:
         if first is None:
             return self._answer(UNREACHED)
         self._set_deadline(now)
         rows = range(len(self.message.keys))
-        return [self._attempt(first, self.message, rows, None, now, window_s)]
+        return [self._attempt(first, self.message, rows, None, now)]
 
     def start_later(self, now: float) -> Effects[C]:
         """Start with a pause, in which a client whose coordinators have all left looks for one."""
@@ -203,34 +175,27 @@ class Call[C: Coordinator]:
 
     def on_reply(self, attempt: Attempt[C], reply: ClientReply, now: float) -> Effects[C]:
         attempt.on_reply(now)
-        if attempt.window_s:
-            self._close_window(attempt, reply, now)
         if attempt.reason is None and attempt is self._watched and replies.is_plain(reply):
             return self._answer(reply)  # nearly every call ends here
         if isinstance(reply, Refused):
-            if reply.code in TRANSIENT and reply.text != LAPSED:
+            if reply.code in TRANSIENT:
                 self.coordinators.on_failed(attempt.coordinator, now)
             return self._on_refusal(attempt, reply, reply.code in OUTCOME_UNKNOWN, now)
         may_do_better = replies.lacks_owners(reply) and self._on_lacking_owners(attempt, now)
         if not self._end(attempt):
-            return self._release(now)
+            return []
         self._on_results(attempt, reply, may_do_better)
-        self._on_lapses(attempt, reply, now)
         return self._next(now)
 
     def on_failure(
         self, attempt: Attempt[C], was_sent: bool, now: float, why: Refused = UNREACHED
     ) -> Effects[C]:
         """Handle an attempt that will get no reply."""
-        if not was_sent:
-            self._windows.pop(attempt, None)
-        elif not attempt.is_given_up:
+        if was_sent and not attempt.is_given_up:
             self.coordinators.on_failed(attempt.coordinator, now)
         return self._on_refusal(attempt, why, was_sent, now)
 
     def on_wake(self, heard: Collection[C], now: float) -> Effects[C]:
-        if self.state is State.HOLDING:
-            return self._release(now)
         if self.state is State.PAUSED:
             return self._next(now)
         if self._deadline.has_passed(now):
@@ -238,13 +203,11 @@ class Call[C: Coordinator]:
                 self._end(pending, maybe_applied=True)
             self._reply = TIMED_OUT if isinstance(self._reply, Refused) else self._reply
             return self._next(now)
-        if now >= self._until:
-            return self._next(now)
         if (attempt := self._watched) is None or now < attempt.wake_at:
             return []
         if (reason := attempt.on_wake(heard, now)) is None:
             return [Ping(attempt.pinged)] if attempt.pinged else []
-        if attempt.purpose in HAS_RESULT:
+        if attempt.reason in HAS_RESULT:
             self._end(attempt, maybe_applied=True)
         else:
             self._open |= dict.fromkeys(self._failed_rows(attempt), reason)
@@ -268,18 +231,18 @@ class Call[C: Coordinator]:
     ) -> Effects[C]:
         """Handle an attempt that has failed as a whole."""
         if not self._end(attempt, maybe_applied):
-            return self._release(now)
+            return []
         code, rows = refusal.code, self._failed_rows(attempt)
         reason: Reason | None = None
         # A missing connection says less than any refusal, and overload explains an expiry.
-        is_news = refusal is not UNREACHED or attempt.purpose is Reason.OVERLOAD
+        is_news = refusal is not UNREACHED or attempt.reason is Reason.OVERLOAD
         is_news &= code != Code.EXPIRED or self._reply is UNREACHED
         if code == Code.OVERLOADED:
             self.timeouts.on_overload(now)
-        if attempt.purpose is Reason.TOO_FEW_OWNERS and code != Code.OVERLOADED:
-            reason, is_news = None if maybe_applied else attempt.purpose, False
+        if attempt.reason is Reason.TOO_FEW_OWNERS and code != Code.OVERLOADED:
+            reason, is_news = None if maybe_applied else attempt.reason, False
         elif code in BUSY and (
-            attempt.purpose is not None or self._left_s(now) < now - attempt.sent_at
+            attempt.reason is not None or self._left_s(now) < now - attempt.sent_at
         ):
             reason = Reason.OVERLOAD  # a third coordinator at once would only add load
         elif code in TRANSIENT or refusal is UNREACHED:
@@ -288,37 +251,7 @@ class Call[C: Coordinator]:
             self._take(refusal, dict.fromkeys(rows, 0))
         for row in rows:
             self._note_failure(row, code, reason)
-        self._on_lapses(attempt, refusal, now)
         return self._next(now)
-
-    def _close_window(self, attempt: Attempt[C], reply: ClientReply, now: float) -> None:
-        """Learn from the reply to an attempt with a window, and close that unless it is unknown."""
-        count = len(attempt.rows)
-        codes = replies.codes_of(reply, count)
-        # The coordinator holds a success until its own abandoned mints have expired.
-        if OUTCOME_UNKNOWN.isdisjoint(codes.values()):
-            self._windows.pop(attempt, None)
-        # A coordinator that another has overtaken was faulty, and says nothing of the next put.
-        if attempt in self._pending and (not codes or replies.lapsed_of(reply, count)):
-            attempt.on_minted_or_lapsed(bool(codes), now)
-
-    def _on_lapses(self, attempt: Attempt[C], reply: ClientReply, now: float) -> None:
-        """Note the open rows that have missed the attempt's window, in place of other reasons."""
-        rows = [attempt.rows[at] for at in replies.lapsed_of(reply, len(attempt.rows))]
-        if rows := [row for row in rows if row in self._open]:
-            codes, resends = self._codes(), self._resends
-            rows = [row for row in rows if row in codes or attempt.purpose is Reason.FLAG]
-            self._open |= dict.fromkeys(rows, Reason.LAPSED)
-            resends.causes[Reason.LAPSED] = attempt
-            resends.left_mints |= self._maybe_applied.intersection(rows)
-            if rows:
-                self._make_up_for_lapse(now)
-            took_s = max(attempt.window_s, now - attempt.sent_at)
-            resends.least_window_s = after_lapse_s(took_s)
-            latest = now + gather_s(took_s, self._left_s(now))
-            resends.lapsed_until = self.coordinators.resend_at(
-                attempt.coordinator, len(rows), latest, now
-            )
 
     def _on_results(self, attempt: Attempt[C], reply: Any, may_do_better: bool) -> None:
         """Handle a reply that has a result or a failure for each key."""
@@ -338,29 +271,25 @@ class Call[C: Coordinator]:
                 continue  # its earlier result is as good
             taken[row] = at
             if row in codes:
-                self._note_failure(row, codes[row], self._reason_after(attempt, row, codes[row]))
+                self._note_failure(row, codes[row], self._reason_after(attempt, codes[row]))
             elif row in copied and can_flag:
-                self._open[row], self._resends.causes[Reason.FLAG] = Reason.FLAG, attempt
+                self._open[row], self._resends.to_flag = Reason.FLAG, attempt
             elif row in degraded and may_do_better:
                 self._open[row] = Reason.TOO_FEW_OWNERS
             else:
                 del self._open[row]
         self._take(reply, taken)
 
-    def _reason_after(self, attempt: Attempt[C], row: int, code: int) -> Reason | None:
+    def _reason_after(self, attempt: Attempt[C], code: int) -> Reason | None:
         is_short = code == Code.UNKNOWN and isinstance(self.message, ClientPut)
-        if (is_short or code in replies.NO_QUORUM) and attempt.purpose is not Reason.TOO_FEW_OWNERS:
+        if (is_short or code in replies.NO_QUORUM) and attempt.reason is not Reason.TOO_FEW_OWNERS:
             return Reason.TOO_FEW_OWNERS  # only once, or an outage would multiply the load
-        return Reason.OVERLOAD if code == Code.OVERLOADED or self._is_stalled(row, code) else None
-
-    def _is_stalled(self, row: int, code: int | None) -> bool:
-        """Return whether nodes that owe a mint are away. Only a success can settle that outcome."""
-        return code == Code.UNAVAILABLE and row in self._resends.left_mints
+        return Reason.OVERLOAD if code == Code.OVERLOADED else None
 
     def _note_failure(self, row: int, code: int, reason: Reason | None) -> None:
         if code in ALWAYS_REFUSED and reason is None:  # no pending attempt will do better
             del self._open[row]
-        elif self._open[row] is not Reason.LAPSED:  # that attempt is still to be repeated
+        else:
             self._open[row] = reason
 
     def _on_lacking_owners(self, attempt: Attempt[C], now: float) -> bool:
@@ -370,7 +299,7 @@ class Call[C: Coordinator]:
         is_usual = replies.has_usual_quorum(attempt.message, self.timeouts.cluster.settings)
         if is_usual and not all_.on_lacking_owners(one, not attempt.is_first, now):
             return False
-        is_alone = self._pending == [attempt] and attempt.purpose is not Reason.TOO_FEW_OWNERS
+        is_alone = self._pending == [attempt] and attempt.reason is not Reason.TOO_FEW_OWNERS
         has_untried = any(other not in self._resends.tried for other in all_.others(one, now))
         return is_alone and has_untried and not replies.is_strict(self.message)
 
@@ -396,28 +325,14 @@ class Call[C: Coordinator]:
         """Send rows again for the most urgent reason, or wait, or conclude."""
         self._close_rows()
         is_waiting = self._watched is not None and not self._watched.is_given_up
-        postponed, flag_at = self._postponed_flags(now)
-        due = {row: why for row, why in self._open.items() if row not in postponed}
         for reason in [Reason.FLAG] if is_waiting else Reason:
-            if rows := [row for row, why in due.items() if why is reason]:
+            if rows := [row for row, why in self._open.items() if why is reason]:
                 if (effects := self._resend(reason, rows, now)) is not None:
                     return effects
-                codes = self._codes() if reason is Reason.TOO_FEW_OWNERS else {}
-                for row in rows:
-                    is_stalled = self._is_stalled(row, codes.get(row))
-                    self._open[row] = Reason.OVERLOAD if is_stalled else None
+                self._open |= dict.fromkeys(rows)
                 return self._next(now)
-        self.state, self._until = State.WAITING, flag_at
+        self.state, self._until = State.WAITING, inf
         return [] if self._open else self._conclude(now)
-
-    def _postponed_flags(self, now: float) -> tuple[set[int], float]:
-        """Return the rows to FLAG that first wait for a pending attempt's reply, and until when."""
-        if not self._windows or Reason.FLAG not in self._open.values():
-            return set(), inf
-        windows = OpenWindows({one: self._windows[one] for one in self._pending if one.window_s})
-        rows = {row for row in windows.held_rows(now) if self._open.get(row) is Reason.FLAG}
-        flag_by = self._deadline.ends_at - MAX_PATIENCE_S
-        return (rows, min(windows.ends_at, flag_by)) if rows and now < flag_by else (set(), inf)
 
     def _close_rows(self) -> None:
         """Close the rows that will not be sent again, and that no pending attempt can improve."""
@@ -425,8 +340,8 @@ class Call[C: Coordinator]:
         pending.update(*map(self._failed_rows, self._pending))
         uncertain = self._uncertain_rows() if Reason.FLAG in self._open.values() else ()
         for row, reason in tuple(self._open.items()):
-            # A cancelled put is never resent, because it could overwrite a later write. FLAG cannot
-            # do that, and a put that has been hedged may still need it.
+            # A cancelled put is never resent, because its caller may have gone on. But a put that
+            # has been hedged may still need its FLAG.
             if reason is not Reason.FLAG and not self.awaits(row):
                 self._open[row] = reason = None
                 if not self._resends.again:
@@ -448,16 +363,15 @@ class Call[C: Coordinator]:
         is_anew = reason in ANEW and not (
             reason is Reason.OVERLOAD and (is_uncertain or self._to_update())
         )
-        if reason is Reason.LAPSED:  # it may have waited for another attempt
-            self._make_up_for_lapse(now)
-        pause_s = resends.pause_s(reason, coordinator, self.timeout_s, now)
+        if is_uncertain and self._life_s(now) < MIN_TIMEOUT_S:
+            return None
+        pause_s = resends.pause_s(reason, coordinator, self.timeout_s)
         effects: Effects[C] = []
         if self.state is not State.PAUSED:
             if not self._has_time(reason, is_anew, now + pause_s, now):
                 return None
             if is_anew:
-                waiting = {*self._open, *getattr(self._reply, "unfinished", ()), *self._to_update()}
-                waiting |= self._windows.held_rows(now)
+                waiting = {*self._open, *self._to_update()}
                 effects.append(Answer(self._result(now), waiting, reason))
             self.state, self._until = State.PAUSED, now + pause_s
         if pause_s and now < self._until:
@@ -480,94 +394,47 @@ class Call[C: Coordinator]:
         if reason is Reason.OVERLOAD:  # a time-out would turn a refusal into an unknown outcome
             took_s = now - self._resends.ended.sent_at
             return at + took_s < self.timeouts.ends_at(self.since, self.timeout_s, now)
-        return (
-            reason is Reason.SECOND_PUT or self.timeouts.left_s(self.since, self.timeout_s, at) > 0
-        )
+        return self.timeouts.left_s(self.since, self.timeout_s, at) > 0
 
     def _set_deadline(self, now: float) -> None:
         left_s = max(MIN_TIMEOUT_S, self.timeouts.left_s(self.since, self.timeout_s, now))
         self._deadline = Deadline(now + left_s, GRACE_S)
 
-    def _make_up_for_lapse(self, now: float) -> None:
-        """Start a default time-out again: without a window, the attempt might have been in time."""
-        whole_s = self.timeouts.left_s(self.since, self.timeout_s, now)
-        left_s = max(0.0, self._left_s(now))  # a blocked event loop may have overrun it
-        if more_s := self._resends.extend(whole_s - left_s, whole_s):
-            self._deadline = Deadline(now + left_s + more_s, GRACE_S)
-
     def _left_s(self, now: float) -> float:
         return self._deadline.ends_at - now
 
+    def _life_s(self, now: float) -> float:
+        """Return the longest time for which an attempt that is sent now may stay valid."""
+        most_s = self.timeouts.cluster.settings.times.timeout_max_s
+        if not isinstance(self.message, ClientPut):
+            return most_s
+        return min(most_s, RESENT_FOR * most_s - self.timeouts.age_s(self._risked_at, now))
+
     def _attempt(
-        self,
-        to: C,
-        message: ClientRequest,
-        rows: Sequence[int],
-        reason: Reason | None,
-        now: float,
-        window_s: float | None = None,
+        self, to: C, message: ClientRequest, rows: Sequence[int], reason: Reason | None, now: float
     ) -> Attempt[C]:
-        resends, left_s = self._resends, self._left_s(now)
-        if reason is Reason.LAPSED:
-            earlier = resends.causes[reason]  # whose place it takes
-            is_first, purpose = earlier.is_first, earlier.purpose
-        else:
-            is_first, purpose = not resends.tried, reason
-            resends.tried.append(to)
-        if window_s is None:
-            window_s = self._window_s(to, message, now) if needs_window(message) else 0.0
-        is_own_resend = replies.is_again(message) and not replies.is_again(self.message)
-        tells_beginning = is_own_resend and purpose is not Reason.FLAG
-        began = self.since if tells_beginning and window_s else None
-        terms = left_s, rows, reason, is_first, self.is_traced, purpose, window_s, began
+        if not self._pending and not self._maybe_applied:
+            self._risked_at = now
+        left_s, is_first = self._left_s(now), not self._resends.tried
+        self._resends.tried.append(to)
+        terms = left_s, rows, reason, is_first, self.is_traced, self._life_s(now)
         self._watched = attempt = Attempt(self.coordinators, to, message, now, *terms)
-        if window_s:
-            self._windows.open(attempt)
         self._pending.append(attempt)
         self._open |= dict.fromkeys(rows)
-        self.state, self._until = State.WAITING, self._postponed_flags(now)[1]
+        self.state, self._until = State.WAITING, inf
         return attempt
-
-    def _window_s(self, to: C, message: ClientRequest, now: float) -> float:
-        """Return the window of an attempt. native/client/sender.c repeats this for single keys."""
-        size = size_of(message)
-        usual_s = self.coordinators.window_s(to, size)
-        usual_s += transfer_s(size + self.timeouts.window.in_flight)
-        usual_s += self.coordinators.sudden_load_s(len(message.keys))
-        is_final = overall_s(self.timeout_s) is not None
-        return within_s(max(usual_s, self._resends.least_window_s), self._left_s(now), is_final)
 
     # ---- the answer
 
     def _conclude(self, now: float) -> Effects[C]:
-        """Begin anew for an `update` or a second put, or else answer. No row is open."""
+        """Begin anew for an `update`, or else answer. No row is open."""
         for pending in tuple(self._pending):
             self._end(pending, maybe_applied=True)
-        result = self._result(now)
-        if rows := self._to_update():
-            self._open = dict.fromkeys(rows, Reason.UPDATE)
-            self._resends.updates += 1
-        elif isinstance(result, PutDone) and result.unfinished and self._first_put is None:
-            self.message, self._resends.again = second_put(self.message, result), False
-            self._first_put = self._reply = result
-            self._maybe_applied = self._resends.left_mints = frozenset()
-            self._take(UNFINISHED, dict.fromkeys(result.unfinished, 0))
-            self._open = dict.fromkeys(result.unfinished, Reason.SECOND_PUT)
-        elif held := self._windows.held_rows(now):
-            self.state, self._reply, self._until = State.HOLDING, result, self._windows.ends_at
-            return [Answer(result, held)]
-        else:
-            return self._answer(result)
+        if not (rows := self._to_update()):
+            return self._answer(self._result(now))
+        self._open = dict.fromkeys(rows, Reason.UPDATE)
+        self._resends.updates += 1
         return self._next(now)
-
-    def _release(self, now: float) -> Effects[C]:
-        """Give the answer that is being held, once no window is open."""
-        if self.state is not State.HOLDING:
-            return []
-        if not self._windows.held_rows(now):
-            return self._answer(self._reply)
-        self._until = self._windows.ends_at
-        return []
 
     def _to_update(self) -> list[int]:
         """Return the rows of an `update` to send again, which its caller cannot do safely."""
@@ -583,8 +450,6 @@ class Call[C: Coordinator]:
         # Between an update's tries, the limits or the secret of its context may have changed.
         certain = () if self._resends.updates else REFUSED_EVERYWHERE
         reply = replies.mark_unknown(self._reply, self._uncertain_rows(), certain)
-        if self._first_put is not None:
-            reply = finished(self._first_put, reply)
         return without_misdated(reply, now - self.since) if isinstance(reply, PutDone) else reply
 
     def _answer(self, reply: ClientReply) -> Effects[C]:

@@ -13,17 +13,14 @@ Times are monotonic, in seconds.
 """
 
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from itertools import islice
 from math import inf
 from typing import Protocol, TypeVar
 
-from dynamo_ray.core.client.mint_windows import HALF_LIFE_S, Peak, RoundTrips
 from dynamo_ray.core.lateness import (
     FACTOR,
-    FEW_KEYS,
     MIN_LATE_S,
-    OVERDUE_S,
     HedgeBudget,
     Lateness,
     load_s,
@@ -60,8 +57,6 @@ class Health:
     cut_off_until: float = -inf
     quickest_s: float = inf  # its quickest answer,
     answers: int = 0  # of so many
-    round_trips: RoundTrips = field(default_factory=RoundTrips)
-    resend_at: float = -inf  # for the small puts that have lapsed there
 
 
 class Coordinators[C: Coordinator]:
@@ -80,7 +75,6 @@ class Coordinators[C: Coordinator]:
         self._near: list[C] = []
         self._far: list[C] = []
         self._has_answers = False
-        self._measured_keys = Peak(HALF_LIFE_S)  # in progress while round trips were measured
 
     def use(self, near: Iterable[C], far: Iterable[C] = (), extra: Iterable[C] = ()) -> None:
         """Follow a new choice of coordinators (locality.py), and forget the others."""
@@ -102,13 +96,6 @@ class Coordinators[C: Coordinator]:
         self.lateness.on_answer(coordinator, most_s, now, size)
         self._has_answers, health = True, self._of(coordinator)
         health.quickest_s, health.answers = min(health.quickest_s, least_s), health.answers + count
-
-    def on_round_trip(
-        self, coordinator: C, took_s: float, now: float, size: int = 0, keys: int = 1
-    ) -> None:
-        """Record the round trip of a request of `size` bytes, for the windows of later puts."""
-        self._of(coordinator).round_trips.peak_for(size).on_sample(took_s, now)
-        self._measured_keys.on_sample(sum(self.load.values()) + keys, now)
 
     def on_heard(self, coordinator: C, at: float) -> None:
         self.lateness.on_heard(coordinator, at)
@@ -172,28 +159,6 @@ class Coordinators[C: Coordinator]:
     def ping_after_s(self, coordinator: C, size: int = 0) -> float:
         """Return how long to wait for the answer to a request of `size` bytes before a ping."""
         return SHARE * self.lateness.late_s(coordinator, size)
-
-    def window_s(self, coordinator: C, size: int) -> float:
-        """Return the window of a put of `size` bytes without its `transfer_s`."""
-        return self._of(coordinator).round_trips.window_s(self.lateness.late_s(coordinator), size)
-
-    def sudden_load_s(self, keys: int) -> float:
-        """Return the delay that no round trip shows yet, once a further `keys` are in progress."""
-        new_keys = sum(self.load.values()) + keys - int(self._measured_keys.most)
-        return min(OVERDUE_S, load_s(new_keys))
-
-    def resend_at(self, coordinator: C, keys: int, latest: float, now: float) -> float:
-        """Return when to resend a lapsed put of `keys` keys, which can wait until `latest`.
-
-        Puts that left together lapse one by one. Resent like that, each would cost the busy
-        members a read and a write of its own at every hop.
-        """
-        health = self._of(coordinator)
-        if keys > FEW_KEYS:
-            return now
-        if health.resend_at <= now and self.load.get(coordinator, 0) > FEW_KEYS:
-            health.resend_at = latest
-        return max(now, min(latest, health.resend_at))
 
     def hedge_after_s(self, coordinator: C) -> float:
         """Return how long to wait for the answer to that ping."""

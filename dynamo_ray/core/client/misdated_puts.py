@@ -21,5 +21,4 @@ def without_misdated(reply: PutDone, lasted_s: float) -> PutDone:
         reply,
         contexts=[None if row in rows else one for row, one in enumerate(reply.contexts)],
         failures=tuple(sorted(failures)),
-        unfinished=tuple(row for row in reply.unfinished if row not in rows),
     )

@@ -7,7 +7,7 @@ from typing import Any
 from dynamo_ray.core.client.exact import failures_of
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind, Outcome
 from dynamo_ray.core.messages.messages import (
-    LAPSED,
+    ClientClocks,
     ClientGet,
     ClientPut,
     Code,
@@ -21,12 +21,18 @@ from dynamo_ray.core.messages.messages import (
 from dynamo_ray.core.messages.unions import ClientReply, ClientRequest
 from dynamo_ray.core.settings import Settings
 
-REPLIES: Mapping[type, type] = {ClientPut: PutDone, ClientGet: GetDone, ClientExact: ExactDone}
+REPLIES: Mapping[type, type] = {
+    ClientPut: PutDone,
+    ClientGet: GetDone,
+    ClientClocks: GetDone,
+    ClientExact: ExactDone,
+}
 COLUMNS: Mapping[type, tuple[str, ...]] = {
     ClientPut: ("keys", "values", "contexts", "put_ids", "ttls_ms"),
     ClientGet: ("keys",),
+    ClientClocks: ("keys",),
     ClientExact: ("keys", "kinds", "values", "conditions", "ttls_ms", "ids"),
-    PutDone: ("contexts", "flags", "ages", "degraded_flags"),
+    PutDone: ("contexts", "ages", "degraded_flags"),
     GetDone: ("states", "macs", "flags"),
     ExactDone: ("outcomes", "versions", "values", "left_ms"),
 }
@@ -72,7 +78,6 @@ def with_columns(
     if isinstance(reply, GetDone):
         others["degraded"] = degraded_of(columns["flags"])
     elif isinstance(reply, PutDone):
-        others["unfinished"] = tuple(row for row, flag in enumerate(columns["flags"]) if flag)
         others["ages_ms"] = columns["ages"] if any(columns["ages"]) else ()
         others["degraded"] = tuple(at for at, flag in enumerate(columns["degraded_flags"]) if flag)
     columns = {name: column for name, column in columns.items() if name not in DERIVED_COLUMNS}
@@ -102,7 +107,7 @@ def is_plain(reply: Any) -> bool:
     if type(reply) is Refused or reply.failures:
         return False
     if type(reply) is PutDone:
-        return not (reply.degraded or reply.unfinished or reply.ages_ms)
+        return not (reply.degraded or reply.ages_ms)
     return type(reply) is ExactDone or not reply.degraded
 
 
@@ -111,13 +116,6 @@ def codes_of(reply: Any, count: int) -> dict[int, int]:
     if isinstance(reply, Refused):
         return dict.fromkeys(range(count), reply.code)
     return {failure.index: failure.code for failure in reply.failures}
-
-
-def lapsed_of(reply: Any, count: int) -> list[int]:
-    """Return the rows that have missed their window, of `count` in all."""
-    if isinstance(reply, Refused):
-        return [*range(count)] if reply.text == LAPSED else []
-    return [failure.index for failure in reply.failures if failure.text == LAPSED]
 
 
 def degraded_reads(reply: ClientReply) -> list[int]:

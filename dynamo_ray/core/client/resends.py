@@ -10,9 +10,7 @@ from dynamo_ray.core.messages.unions import ClientRequest
 
 ROUNDS = 3
 PAUSE_S = 0.05
-MOST_EXTENDED = 2  # time-outs
-ANEW = Reason.OVERLOAD, Reason.UPDATE, Reason.SECOND_PUT
-TO_THE_SAME = Reason.FLAG, Reason.LAPSED
+ANEW = Reason.OVERLOAD, Reason.UPDATE
 
 
 @dataclass(slots=True, eq=False)
@@ -21,29 +19,19 @@ class Resends[C: Coordinator]:
 
     tried: list[C] = field(default_factory=list)  # since the call last began anew
     ended: Attempt[C] = field(init=False)  # the attempt that has ended last
-    causes: dict[Reason, Attempt[C]] = field(default_factory=dict)  # the last, for TO_THE_SAME
+    to_flag: Attempt[C] = field(init=False)  # the last success that needs a FLAG
     again: bool = False  # writes are flagged as retries
-    least_window_s: float = 0.0
-    lapsed_until: float = 0.0  # the time for a LAPSED resend
-    left_mints: frozenset[int] = frozenset()  # the rows that lapsed while a node owed its reply
     overloads: int = 0  # resends for OVERLOAD
     updates: int = 0  # resends for UPDATE
-    extended_s: float = 0.0  # what lapses have added to a default time-out
 
     def message_for(self, message: ClientRequest) -> ClientRequest:
         return replies.resent(message, self.again)
 
-    def extend(self, wanted_s: float, timeout_s: float) -> float:
-        """Return how much of `wanted_s` may still be added to a time-out, and count it."""
-        more_s = max(0.0, min(wanted_s, MOST_EXTENDED * timeout_s - self.extended_s))
-        self.extended_s += more_s
-        return more_s
-
     def coordinator_for(
         self, reason: Reason, all_: Coordinators[C], pending: list[Attempt[C]], now: float
     ) -> C | None:
-        if reason in TO_THE_SAME:
-            return self.causes[reason].coordinator
+        if reason is Reason.FLAG:
+            return self.to_flag.coordinator
         asked = [one.coordinator for one in pending]
         free = [one for one in all_.ordered(now) if one not in asked]
         if reason is Reason.TOO_FEW_OWNERS:
@@ -56,10 +44,8 @@ class Resends[C: Coordinator]:
             free.sort(key=self.tried.count)
         return free[0] if free else None
 
-    def pause_s(self, reason: Reason, coordinator: C, timeout_s: float, now: float) -> float:
-        if reason is Reason.LAPSED:
-            return max(0.0, self.lapsed_until - now)
-        if reason in TO_THE_SAME or reason is Reason.SECOND_PUT:
+    def pause_s(self, reason: Reason, coordinator: C, timeout_s: float) -> float:
+        if reason is Reason.FLAG:
             return 0.0
         if reason is Reason.OVERLOAD:
             return Backoff(PAUSE_S, max(PAUSE_S, timeout_s / 8)).nth_s(self.overloads)

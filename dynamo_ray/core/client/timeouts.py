@@ -5,6 +5,7 @@ operation is sent, and grows while replies are slow. With it, an operation can w
 up to MAX_WAIT_S, as long as the cluster answers other requests.
 """
 
+from collections import deque
 from math import inf
 from typing import Protocol
 
@@ -14,6 +15,7 @@ from dynamo_ray.core.settings import Settings
 MAX_WAIT_S = 300.0
 OVERLOAD_GRACE_S = 10.0
 GRACE_S = 0.25  # for a reply's way, or to read the replies after the event loop was blocked
+MIN_SLEEP_S = 1.0
 STALL_S = 0.05  # a timer that fires this late indicates that the event loop was blocked
 
 
@@ -61,6 +63,18 @@ class Timeouts:
         self.window = CongestionWindow(cluster.settings.times.timeout_s / 4)
         self._answered_at = now
         self._overloaded_since = inf  # the first refusal since the last answer
+        self._wall_ahead_s = inf  # how far the wall clock is ahead of the monotonic one
+        self._sleeps: deque[tuple[float, float]] = deque(maxlen=64)  # when noticed, and how long
+
+    def on_wall_time(self, wall_s: float, now: float) -> None:
+        """Notice if the machine was suspended, during which its monotonic clock stood still."""
+        if (slept_s := wall_s - now - self._wall_ahead_s) > MIN_SLEEP_S:
+            self._sleeps.append((now, slept_s))
+        self._wall_ahead_s = wall_s - now
+
+    def age_s(self, since: float, now: float) -> float:
+        """Return the time from `since` until `now`, by whichever clock has advanced further."""
+        return now - since + sum(slept_s for at, slept_s in self._sleeps if at > since)
 
     def on_answer(self, now: float) -> None:
         self._answered_at, self._overloaded_since = now, inf

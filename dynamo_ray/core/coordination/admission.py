@@ -1,11 +1,10 @@
 """Admission control: the checks that a client request must pass before a coordinator starts it."""
 
-from dynamo_ray.core.messages.messages import LAPSED, ClientGet, Code, Refused
+from dynamo_ray.core.messages.messages import ClientGet, Code, Refused
 from dynamo_ray.core.messages.unions import ClientRequest, Message
 from dynamo_ray.core.settings import Limits
 
 EXPIRED = Refused(Code.EXPIRED, "the request timed out before the coordinator could start it")
-TOO_LATE_TO_MINT = Refused(Code.EXPIRED, LAPSED)
 
 
 def refusal(

@@ -11,7 +11,7 @@ from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
-from dynamo_ray.core.coordination.admission import EXPIRED, TOO_LATE_TO_MINT, refusal
+from dynamo_ray.core.coordination.admission import EXPIRED, refusal
 from dynamo_ray.core.coordination.combined_reply import CallResult, Failed
 from dynamo_ray.core.coordination.concurrency_limit import TARGET_QUEUED, ConcurrencyLimit
 from dynamo_ray.core.coordination.fairness import FairQueue, QueuedRequest
@@ -27,6 +27,7 @@ from dynamo_ray.core.coordination.row_results import RowResults
 from dynamo_ray.core.coordination.steps import TracedCall, TraceRecorder
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import ExchangeViews, ReplyTo
+from dynamo_ray.core.messages.messages import ClientClocks
 from dynamo_ray.core.messages.sizes import size_of
 from dynamo_ray.core.messages.unions import (
     ClientReply,
@@ -40,17 +41,13 @@ from dynamo_ray.core.values import value
 
 @value
 class ToNode:
-    """Effect: send a request to a node, which must start it within `timeout_s` or drop it.
-
-    A mint of a put without a context also expires at the time `mint_by`, however late it is sent.
-    """
+    """Effect: send a request to a node, which must start it within `timeout_s` or drop it."""
 
     node: bytes
     call: int
     message: CoordinatorRequest
     timeout_s: float
     epoch: bytes
-    mint_by: float = math.inf
 
 
 @value
@@ -165,8 +162,6 @@ class BaseCoordinator[G: KeyGroup, S: Sent](ABC):
         deadline = min(expires, now + self._times.timeout_max_s)
         start_by = deadline - min(limit.took_s, (deadline - now) / 2)
         request = QueuedRequest(client, to, message, deadline, start_by, steps)
-        if request.mint_by <= now:
-            return [ToClient(to, TOO_LATE_TO_MINT)]
         is_light = bool(fairness.waiting or not limit.has_room) and fairness.is_light(request)
         if is_light or not fairness.waiting:
             while is_light or limit.has_room:
@@ -288,7 +283,7 @@ class BaseCoordinator[G: KeyGroup, S: Sent](ABC):
     ) -> list[CoordinatorEffect]:
         """Count a request that C code has answered, with `found` bytes read from `count` keys."""
         is_read = not request.is_write
-        if is_read:
+        if is_read and request.kind != ClientClocks.KIND:  # clocks say nothing of the values' sizes
             self._fairness.on_found(request.client, found, count)
         self._count_answered(request.client, request.weight, is_read, now - request.began)
         return self.on_room(now, request.wall_ms)
@@ -461,12 +456,11 @@ class BaseCoordinator[G: KeyGroup, S: Sent](ABC):
         self._start(group)
 
     def _refuse(self, request: QueuedRequest) -> None:
-        has_lapsed = request.mint_by <= self._now
         if request.waiting is None:
-            self._out.append(ToClient(request.to, TOO_LATE_TO_MINT if has_lapsed else EXPIRED))
+            self._out.append(ToClient(request.to, EXPIRED))
         while request.waiting:
             group = request.waiting.pop()
-            group.results.on_not_started(group.rows, len(group.owners), has_lapsed)
+            group.results.on_not_started(group.rows, len(group.owners))
             self._answer_if_done(request, group.results)
 
     def _answer_if_done(self, request: QueuedRequest, results: RowResults) -> None:

@@ -45,15 +45,7 @@ class CombinedReply:
         return self._fetched(len(self.send.message.keys))
 
     def _merged(self) -> Merged:
-        replies = [(part, reply) for part, reply in self._results if isinstance(reply, Merged)]
-        reports = [
-            (row if part.rows is None else part.rows[row], state)
-            for part, reply in replies
-            for row, state in reply.reports
-        ]
-        now_ms = max(reply.now_ms for _, reply in replies)
-        copied_ms = min((reply.copied_ms for _, reply in replies if reply.copied_ms), default=0)
-        return Merged(any(reply.doubted for _, reply in replies), tuple(reports), now_ms, copied_ms)
+        return Merged(max(one.now_ms for _, one in self._results if isinstance(one, Merged)))
 
     def _fetched(self, count: int) -> Fetched | Failed:
         states: list[bytes | None] = [None] * count

@@ -26,7 +26,8 @@ from dynamo_ray.core.coordination.base_coordinator import (
     ToClient,
     ToNode,
 )
-from dynamo_ray.core.coordination.combined_reply import CallResult, Failed
+from dynamo_ray.core.coordination.clock_read import ClockRead
+from dynamo_ray.core.coordination.combined_reply import CallResult
 from dynamo_ray.core.coordination.delayed_repair import DelayedRepairs, age_ms
 from dynamo_ray.core.coordination.fairness import (
     BACKLOG_FACTOR,
@@ -46,17 +47,22 @@ from dynamo_ray.core.coordination.hedging import SilenceOf
 from dynamo_ray.core.coordination.late_copies import LateCopies, LateCopy, batches
 from dynamo_ray.core.coordination.operation import NodeCall, Operation, calls_of
 from dynamo_ray.core.coordination.put import Put
-from dynamo_ray.core.coordination.requests import GetRequest, Group, PutRequest, RoutingContext
+from dynamo_ray.core.coordination.requests import (
+    ClocksRequest,
+    GetRequest,
+    Group,
+    PutRequest,
+    RoutingContext,
+)
 from dynamo_ray.core.coordination.row_results import RowResults
 from dynamo_ray.core.coordination.staleness import StaleReads
-from dynamo_ray.core.deadlines import Deadlines
-from dynamo_ray.core.lateness import MAX_KEYS, ROUNDING_S, drop_after_s, load_s
+from dynamo_ray.core.lateness import MAX_KEYS, drop_after_s, load_s
 from dynamo_ray.core.membership.missed_copies import MissedCopies
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.effects import Done, GetOutcome, OperationEffect, PutOutcome, Send
 from dynamo_ray.core.messages.exact import ClientExact
 from dynamo_ray.core.messages.messages import (
-    LAPSED,
+    ClientClocks,
     ClientGet,
     ClientPut,
     Code,
@@ -87,8 +93,6 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
     _fast_path_puts  the number of puts that the C code has served, as last reported
     _removed         the nodes that have left the ring, whose replies no longer count
     _awaited         the clients' requests that run in Python and have no answer yet
-    _held            the finished requests among those, whose answers are held back until their
-                     abandoned mints have expired (open_mints.py)
     _fast_path_load  returns the number of unanswered requests in the C code
     """
 
@@ -101,12 +105,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         self.delayed_repairs = DelayedRepairs(self._limits.batch_bytes)
         self._removed: frozenset[bytes] = frozenset()
         self._awaited: set[RowResults] = set()
-        self._held: Deadlines[tuple[QueuedRequest, PutRequest]] = Deadlines()
         self._fast_path_load: Callable[[], int] = lambda: 0
-
-    @property
-    def in_flight(self) -> int:
-        return super().in_flight + len(self._held)
 
     @property
     def load(self) -> int:
@@ -166,7 +165,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
 
     def on_fallback(self, request: FastPathRequest, is_answered: bool) -> None:
         super().on_fallback(request, is_answered)
-        if is_answered and isinstance(request.message, ClientGet):
+        if is_answered and type(request.message) is ClientGet:
             self.missed.reads -= len(request.message.keys)
 
     def take_over_as_routed(
@@ -188,7 +187,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             return self.take_over(request, is_answered, sent, now, wall_ms)
         # A replay under the current routing could choose other nodes than the C code did. It could
         # then overlook a mint that is in flight, or send another mint after the client has its
-        # answer (rules known-outcomes and no-late-mints).
+        # answer (rule known-outcomes).
         removed = self._removed
         gone = removed.intersection(member.node for member in routed_by.ring.members)
         self.routing, self._removed = routed_by, removed - gone
@@ -290,32 +289,15 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         return super().is_idle and self.delayed_repairs.is_idle and not self.skipped.owners
 
     def on_tick(self, now: float, wall_ms: int) -> list[CoordinatorEffect]:
-        """Handle deadlines, resend deferred copies, release held answers, and start repairs."""
+        """Handle deadlines, resend deferred copies, and start repairs."""
         effects = super().on_tick(now, wall_ms)
         for operation in list(self._groups):
             put = operation.state_machine
             if isinstance(put, Put) and put.has_deferred:
                 self._perform(operation, put.retry_deferred())
-        self._release_held()
         for keys in self.delayed_repairs.on_tick():
             self._read_for_repair(keys)
         return effects + self._effects()
-
-    def wakes_at(self) -> float | None:
-        wake_at = super().wakes_at()
-        return (
-            min(inf if wake_at is None else wake_at, self._held.earliest) if self._held else wake_at
-        )
-
-    def on_wake(self, now: float, wall_ms: int, silence_s: SilenceOf) -> list[CoordinatorEffect]:
-        effects = super().on_wake(now, wall_ms, silence_s)
-        self._release_held()
-        return effects + self._effects()
-
-    def _release_held(self) -> None:
-        """Send the answers that were held back for abandoned mints which have now expired."""
-        for request, results in self._held.pop_due(self._now):
-            self._answer_if_done(request, results)
 
     def _read_for_repair(self, keys: Sequence[bytes]) -> None:
         """Start a get of `keys` for which no client waits, so that it repairs stale owners."""
@@ -339,35 +321,19 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         """Return a collector of the request's results, and an operation for each group of keys."""
         message, routing = request.message, self.routing
         assert not isinstance(message, ClientExact)
+        results: GetRequest | PutRequest
         if isinstance(message, ClientGet):
-            results: GetRequest | PutRequest = GetRequest(message, routing, self._slow)
+            kind = ClocksRequest if isinstance(message, ClientClocks) else GetRequest
+            results = kind(message, routing, self._slow)
         else:
-            results = PutRequest(message, routing, self._slow, self._now)
+            results = PutRequest(message, routing, self._slow)
         if request.client is not REPAIRER:
             self._awaited.add(results)
         return results, [Operation(request, results, group, routing) for group in results.groups]
 
     def _answer_if_done(self, request: QueuedRequest, results: RowResults) -> None:
-        """Answer the client if all keys of its request have a result.
-
-        A put's answer is held back while a node could still begin a mint that the put has
-        abandoned, because that mint could replace the client's next write (open_mints.py).
-        """
-        if results.left:
-            return
-        if isinstance(results, PutRequest):
-            results.open_mints.is_held = self._now < (until := results.hold_until)
-            if results.open_mints.is_held:
-                self._held.set((request, results), until)
-                return
-            self._held.discard((request, results))
-            # An infinite time means that the coordinator is shutting down. It cannot wait for the
-            # abandoned mints to expire, so it must answer "unknown".
-            if self._now == inf and until > -inf:
-                self._awaited.discard(results)
-                self._out.append(ToClient(request.to, Refused(Code.UNKNOWN, LAPSED)))
-                return
-        self._awaited.discard(results)
+        if not results.left:
+            self._awaited.discard(results)
         super()._answer_if_done(request, results)
 
     def _start(self, operation: Operation) -> None:
@@ -413,9 +379,10 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         else:
             assert isinstance(results, GetRequest)
             results.on_outcome(group, outcome)
-            self.missed.reads += len(group.rows)
-            found_bytes = sum(map(len, filter(None, outcome.states)))
-            self._fairness.on_found(operation.request.client, found_bytes, len(group.rows))
+            if not isinstance(results, ClocksRequest):
+                self.missed.reads += len(group.rows)
+                found_bytes = sum(map(len, filter(None, outcome.states)))
+                self._fairness.on_found(operation.request.client, found_bytes, len(group.rows))
         self._answer_if_done(operation.request, results)
 
     def _perform(self, operation: Operation, effects: Sequence[OperationEffect]) -> None:
@@ -432,9 +399,6 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         for effect in effects:
             if isinstance(effect, Done):
                 self._on_done(operation, effect.outcome)
-            elif now >= operation.request.mint_by and _lacks_context(effect.message):
-                self._lapse(operation, effect.node)
-                return  # A mint is always alone in `effects`, so returning skips nothing.
             elif may_send and operation.must_split(effect, ring):
                 self._split_put(operation, effect)
             elif not is_closed and operation.is_newly_suspected(effect, self.routing):
@@ -458,19 +422,6 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             self._time_values(operation)
         for send in unsent:
             self._perform(operation, machine.on_unsent(send))
-
-    def _lapse(self, operation: Operation, node: bytes) -> None:
-        """Stop minting a put without a context, because its time window has ended.
-
-        The put is not minted at `node`, and it is left to the client to send it again.
-        """
-        assert isinstance(operation.state_machine, Put)
-        effects = operation.state_machine.on_lapsed(node)
-        for sent in operation.calls.values() if effects else ():
-            # Mark the nodes that have not replied as slow, so that the client's next attempt does
-            # not wait for them again.
-            self.hedging.lateness.on_late(sent.node, self._now)
-        self._perform(operation, effects)
 
     def _on_deadline(self, operation: Operation) -> None:
         self._perform(operation, operation.state_machine.on_deadline())
@@ -506,14 +457,19 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             timeout_s += self._times.linger_s
             self.repaired += len(message.keys) if is_get else 0
         drop_s = self._time_write(operation, call, sent) if is_awaited and not is_get else inf
-        timeout_s, mint_by = min(timeout_s, drop_s, operation.end - self._now), inf
-        if _lacks_context(message):
-            assert isinstance(operation.results, PutRequest)
-            # The mint also gets an absolute expiry time. A timeout alone is not enough: after the
-            # deadline it is 0, which would still let a nearby node begin the mint.
-            mint_by = min(self._now + timeout_s, operation.request.mint_by, operation.deadline)
-            operation.results.open_mints.on_sent(call, operation.rows, mint_by)
-        self._out.append(ToNode(sent.node, call, message, timeout_s, sent.part.epoch, mint_by))
+        if isinstance(operation.state_machine, ClockRead) and is_awaited:
+            self._time_clocks(operation, call, sent, operation.state_machine.minter)
+        timeout_s = min(timeout_s, drop_s, operation.end - self._now)
+        self._out.append(ToNode(sent.node, call, message, timeout_s, sent.part.epoch))
+
+    def _time_clocks(self, operation: Operation, call: int, sent: NodeCall, minter: bytes) -> None:
+        """Start timing a read of clocks, so that a node that hangs delays the put no longer."""
+        hedging, size = self.hedging, self._size_of(operation.request)
+        hedging.on_write(call, sent.node, self._now, size)
+        if len(operation.request.message.keys) <= MAX_KEYS:
+            hedging.on_sent(call, sent.node, self._now, size, needs_budget=False)
+            if sent.send.node == minter:
+                hedging.start_timer(call)
 
     def _time_write(self, operation: Operation, call: int, sent: NodeCall) -> float:
         """Start timing a mint or merge, so that the coordinator notices if its reply is late.
@@ -531,13 +487,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             return inf
         late_s = hedging.start_timer(call) if is_small else lateness.late_s(sent.node, size)
         sent_in_c = self._sent_in_c.get((sent.node, message.KIND, message.keys[0]))
-        drop_s = sent_in_c.drop_s if sent_in_c else self._drop_s(operation, sent.send.node, late_s)
-        # Do not hedge a put without a context until the first node must have dropped it. The
-        # client's answer is held back until then anyway, so an earlier hedge would gain no time,
-        # and could only create a duplicate version.
-        if _lacks_context(message):
-            hedging.hedge_no_sooner(call, self._now + drop_s + ROUNDING_S)
-        return drop_s
+        return sent_in_c.drop_s if sent_in_c else self._drop_s(operation, sent.send.node, late_s)
 
     def _drop_s(self, operation: Operation, node: bytes, late_s: float) -> float:
         """Return the seconds within which `node` must begin a mint, or else drop it.
@@ -605,7 +555,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         self, operation: Operation, call: int, sent: NodeCall, silence_s: SilenceOf
     ) -> None:
         """Hedge a call whose timer has expired, if the state machine has another node to ask."""
-        if isinstance(operation.state_machine, Get):
+        if type(operation.state_machine) is Get:
             if not operation.state_machine.waits_for_values(sent.send.node):
                 # Stop this timer. If another digest arrives, `_time_values` starts a new one.
                 self.hedging.on_end(call)
@@ -629,13 +579,6 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
         is_dropped = isinstance(result, Refused) and result.code == Code.EXPIRED
         if is_dropped or isinstance(result, Minted | Merged):
             self.hedging.on_answer(call, self._now)
-        if isinstance(sent.part.message, Mint):
-            expires_at = self._close_mint(operation, call, result)
-            is_window_over = max(self._now, expires_at) >= operation.request.mint_by
-            if is_dropped and is_window_over and _lacks_context(sent.part.message):
-                if not operation.is_obsolete(sent.send):
-                    self._lapse(operation, sent.send.node)
-                    return
         # A dropped mint is sent again, which adds load as a hedge does, so it is charged to the
         # hedging budget. A slow node's mint is not charged, because it was already hedged.
         if is_dropped and isinstance(sent.part.message, Mint) and sent.node not in self._slow:
@@ -650,26 +593,10 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             self._exchange(operation, sent)
             # No hedging timer runs while the views are exchanged, so let a get ask another owner
             # now.
-            if isinstance(operation.state_machine, Get):
+            if type(operation.state_machine) is Get:
                 self._perform(operation, operation.state_machine.on_late(sent.send.node))
         else:
             self._on_answer(operation, sent, result)
-
-    def _close_mint(self, operation: Operation, call: int, result: CallResult) -> float:
-        """Record that a mint's call has ended, so that the client's answer need not wait for it.
-
-        Returns the time at which the mint would have expired. If the call's outcome is unknown, the
-        node may still begin the mint, so the mint stays open and the result is `-inf`. It is also
-        `-inf` for a mint with a context, which is not tracked.
-        """
-        results = operation.results
-        assert isinstance(results, PutRequest)
-        if result == Failed(True) or (isinstance(result, Refused) and result.code == Code.UNKNOWN):
-            return -inf
-        expires_at = results.open_mints.on_answered(call)
-        if results.open_mints.is_held:
-            self._answer_if_done(operation.request, results)
-        return expires_at
 
     def _resume(self, operation: Operation, sent: NodeCall) -> None:
         """Repeat a call that a node refused for its ring version, now that views are exchanged."""
@@ -709,7 +636,7 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             else:
                 effects = machine.on_deadline()
         else:
-            effects = operation.on_end(sent, result, self._now)
+            effects = operation.on_end(sent, result)
             if isinstance(operation.state_machine, Get) and operation.state_machine.missed:
                 self._count_missed(operation, operation.state_machine)
         self._perform(operation, effects)
@@ -720,8 +647,3 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
             if (age := age_ms(state, operation.begun_ms)) is not None:
                 self.missed.add(age)
         get.missed.clear()
-
-
-def _lacks_context(message: object) -> bool:
-    """Return whether `message` mints a put without a context, which replaces all older values."""
-    return isinstance(message, Mint) and None in message.contexts

@@ -9,7 +9,6 @@ from typing import Any
 from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
 from dynamo_ray.core.coordination.steps import TraceRecorder
 from dynamo_ray.core.messages.effects import ReplyTo
-from dynamo_ray.core.messages.messages import ClientPut
 from dynamo_ray.core.messages.unions import ClientRequest
 
 QUANTUM = 64 * 1024
@@ -24,8 +23,7 @@ class QueuedRequest:
     """A client's request that waits in the coordinator's queue.
 
     It is split into groups of keys with the same owners, which are started one at a time. Groups
-    that have not started by the time `start_by` fail. Its puts without a context lapse at
-    `mint_by`, if their window ends before the deadline.
+    that have not started by the time `start_by` fail.
     """
 
     client: Hashable
@@ -36,15 +34,9 @@ class QueuedRequest:
     steps: TraceRecorder | None = None
     waiting: list[Any] | None = None  # unstarted groups, reversed; None before the split
     size: int = 0  # computed when a write is first timed
-    mint_by: float = field(init=False, default=inf)
-
-    def __post_init__(self) -> None:
-        message = self.message
-        if type(message) is ClientPut and 0 < message.options.mint_by_ms / 1000 < self.deadline:
-            self.mint_by = message.options.mint_by_ms / 1000
 
     def is_late(self, now: float) -> bool:
-        return self.start_by <= now or self.mint_by <= now
+        return self.start_by <= now
 
 
 @dataclass(slots=True, eq=False, repr=False)

@@ -23,7 +23,6 @@ from dynamo_ray.core.messages.messages import BUSY, Code, Failure, Fetch, Fetche
 from dynamo_ray.core.messages.unions import DataRequest
 from dynamo_ray.core.versions.digests import is_digest
 from dynamo_ray.core.versions.merge import merge
-from dynamo_ray.core.versions.taking_effect import read_quorum_without_marks
 
 States = Sequence[bytes | None]
 
@@ -116,7 +115,7 @@ class Get:
         self, node: bytes, code: int, request: DataRequest | None = None, text: str = ""
     ) -> list[OperationEffect]:
         if code == Code.TOO_LONG and not self.answered:
-            return self._give_up(Code.TOO_LONG)
+            return self._give_up(Code.TOO_LONG, self._r, len(self._counted))
         if code in BUSY and node in self._pending.intersection(self._route.owners):
             self._busy += 1
         return self.on_failure(node)
@@ -186,7 +185,7 @@ class Get:
         assert self._digests.resolved <= replied, "a digest was resolved, but is no reply"
 
         if not self.answered:
-            assert len(self._counted) < self._r, "R owners count, but there is no answer"
+            assert self._is_waiting(), "no reply is needed, but there is no answer"
             assert pending - self._not_awaited, "no reply is awaited, but there is no answer"
             assert not self.closed, "the get is closed without an answer"
             assert self._merged is None and not self.missed, "states are merged before the answer"
@@ -197,12 +196,14 @@ class Get:
             merged = merge_columns([self._merged, *self._of_owners()])
             assert merged == self._merged, "the merged states lack an owner's reply"
 
-    def _give_up(self, code: Code) -> list[OperationEffect]:
+    def _give_up(
+        self, code: Code, required: int, received: int, text: str = ""
+    ) -> list[OperationEffect]:
         assert not self.answered, "a get has one answer"
         self.answered = True
         self.closed = True
         keys = len(self._fetch.keys)
-        failures = tuple(Failure(i, code, self._r, len(self._counted)) for i in range(keys))
+        failures = tuple(Failure(i, code, required, received, text) for i in range(keys))
         return [Done(GetOutcome([None] * keys, False, failures))]
 
     def _fetch_from(self, node: bytes, wants_values: bool = True) -> list[OperationEffect]:
@@ -246,13 +247,16 @@ class Get:
             return []
         effects = self._resolve_digests() if self._digests.held else []
         if not self.answered:
-            if len(self._counted) < self._r and self._pending - self._not_awaited:
+            if self._is_waiting():
                 return effects
             effects += self._finish()
         if not self._pending:
             self.closed = True
             effects += self._repair()
         return effects
+
+    def _is_waiting(self) -> bool:
+        return len(self._counted) < self._r and bool(self._pending - self._not_awaited)
 
     def _finish(self, in_time: bool = True) -> list[OperationEffect]:
         assert len(self._counted) <= len(self._answers)
@@ -270,9 +274,7 @@ class Get:
             failures = tuple(Failure(i, *why) for i in failed)
             for i in failed:
                 states[i] = None
-        quorum = min(self._r, len(self._counted))  # the C code goes by R too
-        is_minority = quorum < read_quorum_without_marks(len(self._route.owners))
-        return [Done(GetOutcome(states, degraded, failures, _differing(columns), is_minority))]
+        return [Done(GetOutcome(states, degraded, failures))]
 
     def _failure(self, in_time: bool) -> tuple[Code, int, int, str]:
         """Return (error code, R, replies counted, error text) for a get without a read quorum."""
@@ -309,13 +311,6 @@ class Get:
             [self._fetch.partitions[i] for i in behind],
             [merged[i] or b"" for i in behind],
         )
-
-
-def _differing(columns: list[States]) -> Sequence[int]:
-    """Return the rows in which the nodes' replies are not all equal."""
-    if all(column == columns[0] for column in columns):
-        return ()
-    return [i for i, row in enumerate(zip(*columns, strict=True)) if row.count(row[0]) < len(row)]
 
 
 def merge_columns(columns: list[States]) -> list[bytes | None]:

@@ -15,13 +15,12 @@ sooner (`_drop_s` in coordinator.py). That keeps duplicates rare. The details ar
   load. If the coordinator has more requests in progress than that, their number counts instead.
 - If the node's refusal arrives before the hedge, the same node is asked again, without such a
   limit.
-- A put without a context is hedged only after the limit, because its answer would be held until
-  then (open_mints.py).
-- If the puts with a context in one batch repeat keys more than 8 times, the batch is hedged only
+- If the puts without a ticket in one batch repeat keys more than 8 times, the batch is hedged only
   when it is overdue. Its duplicates would use up those keys' room for siblings.
 
 A get of a large value is hedged regardless of the budget. The value's size extends the wait only
-while the node keeps sending, and at most to half the timeout.
+while the node keeps sending, and at most to half the timeout. A read of clocks is timed like the
+put that it begins, but needs no budget, because it has asked all owners already.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -40,12 +39,9 @@ SilenceOf = Callable[[bytes], float]
 
 
 class _Call(NamedTuple):
-    """An open call. It is not hedged before `hedge_from`, until which its answer would be held."""
-
     node: bytes
     sent_at: float
     size: int
-    hedge_from: float = -inf
     needs_budget: bool = True
 
     def wait_s(self, now: float) -> float:
@@ -108,7 +104,7 @@ class Hedging:
         self, call: int, node: bytes, now: float, size: int, needs_budget: bool = True
     ) -> None:
         """Begin to measure a call of `size` bytes."""
-        self._open[call] = _Call(node, now, size, -inf, needs_budget)
+        self._open[call] = _Call(node, now, size, needs_budget)
 
     def on_write(self, call: int, node: bytes, now: float, size: int) -> None:
         """Note a write of `size` bytes, for which its node can become overdue."""
@@ -127,13 +123,6 @@ class Hedging:
         self.budget.requests += 1
         heappush(self._timers, (sent_at + late_s, call))
         return late_s
-
-    def hedge_no_sooner(self, call: int, at: float) -> None:
-        """Hedge a write no sooner than `at`. If that is infinite, only once it is overdue."""
-        if call in self._open:
-            self._open[call] = self._open[call]._replace(hedge_from=at)
-        if at < inf:
-            self._writes[call] = self._writes[call]._replace(hedge_from=at)
 
     def on_answer(self, call: int, now: float) -> None:
         if (sent := self._open.pop(call, None)) is not None:
@@ -169,11 +158,7 @@ class Hedging:
         """Return the writes that are late at the overdue nodes."""
         late_s = {node: self.lateness.late_s(node) for node in self.overdue}
         writes = self._writes.items() if late_s else ()
-        return [
-            call
-            for call, sent in writes
-            if now >= sent.hedge_from and sent.wait_s(now) > late_s.get(sent.node, inf)
-        ]
+        return [call for call, sent in writes if sent.wait_s(now) > late_s.get(sent.node, inf)]
 
     def _avoid_congested(self, now: float) -> None:
         # Writes that cannot be hedged would time out behind a link that is slow but not silent.
@@ -196,10 +181,6 @@ class Hedging:
                 self.postpone(call, now + self.max_lag_s)
             elif not may_hedge:
                 self.postpone(call, now + max(self.max_lag_s, now - sent.sent_at))
-            elif now < sent.hedge_from:
-                self._on_delay(sent, now)
-                if sent.hedge_from < inf:
-                    self.postpone(call, sent.hedge_from)
             else:
                 yield call
 

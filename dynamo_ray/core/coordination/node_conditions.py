@@ -11,8 +11,8 @@ class NodeConditions:
     """The nodes that answer pings, but should not get every request.
 
     full       those that take no hinted copies beyond W
-    behind     those that have been away, and have not caught up. They mint last, because a put
-               without a context would leave survivors there, and need a second put
+    behind     those that have been away, and have not caught up. They mint last, because their
+               stale clocks would give puts without a context no tickets
     _stalled   those whose log is stalled
     _reported  the last condition of each node
     """

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 from dynamo_ray.core.coordination.base_coordinator import KeyGroup
 from dynamo_ray.core.coordination.combined_reply import CallResult, CombinedReply, Failed
@@ -146,14 +146,13 @@ class Operation(KeyGroup):
     def on_sent(self, call: NodeCall) -> None:
         self.reached.setdefault(call.part.node, set()).add(call.send.node)
 
-    def on_end(self, call: NodeCall, reply: CallResult, now: float) -> list[OperationEffect]:
+    def on_end(self, call: NodeCall, reply: CallResult) -> list[OperationEffect]:
         machine, node, message = self.state_machine, call.send.node, call.send.message
         if isinstance(reply, Refused) and reply.code != Code.UNKNOWN:
             return machine.on_refused(node, reply.code, message, reply.text)
         if isinstance(machine, Put):
-            age_ms = 1000 * (now - cast("PutRequest", self.results).began)
             if isinstance(reply, Merged):
-                return machine.on_merged(node, reply, message, age_ms)
+                return machine.on_merged(node, reply)
             if isinstance(reply, Minted):
                 if isinstance(message, Mint) and message.digest_above:
                     reply = replace(
@@ -162,8 +161,10 @@ class Operation(KeyGroup):
                 if reply.contexts:
                     self.has_siblings |= any(siblings(x) > 1 for x in reply.states if x)
                 self.minted_by[node] = call.node
-                return machine.on_minted(node, reply, age_ms)
+                return machine.on_minted(node, reply)
         elif isinstance(reply, Fetched):
+            if reply.ticket and call.node != node:  # it would be taken for the old owner's
+                reply = replace(reply, ticket=b"")
             return machine.on_fetched(node, reply)
         maybe_applied = reply.maybe_applied if isinstance(reply, Failed) else True
         return machine.on_failure(node, maybe_applied, message)

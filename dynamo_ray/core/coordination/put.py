@@ -22,12 +22,6 @@ result is then *degraded*. If too few nodes are healthy at the start, the put fa
 sent. If an unsuccessful put may have been applied, its outcome is "unknown" (rule known-outcomes in
 docs/internals/invariants.md).
 
-**If a put has no context**, it must replace all older values, including those that its minter
-lacks, which are called *survivors*. To find them, the other owners *report* their states of the
-key. The put waits for W nodes that cannot have lost writes, or else for all owners. If it gets W
-copies but neither of these, a strict put is "unknown", and any other put succeeds (rule
-`overwrites`).
-
 **If an owner hangs**, it is first *late*, after 10 ms or more (hedging.py). It becomes *suspected*
 after 0.6 to 2.4 s by default (core/membership/detector.py), which may be after the put's deadline.
 coordinator.py passes these events to the put, like all others. The put reacts as follows:
@@ -45,8 +39,8 @@ coordinator.py passes these events to the put, like all others. The put reacts a
     it wakes    The owner usually drops the mint     The owner's reply counts, but the owner
                 as too late. If two nodes do mint,   and its stand-in together count as only
                 the first to reply is the minter.    one copy.
-                Reports and repairs then spread
-                the second version.
+                Repairs then spread the second
+                version.
 
     deadline    If no node has minted, the outcome   If there are fewer than W copies, the
                 is "unknown".                        outcome is "unknown".
@@ -60,7 +54,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 from enum import Enum
 from itertools import islice
-from math import inf
 
 from dynamo_ray.core.coordination.minted_keys import (
     OVERLOADED_TEXT,
@@ -73,7 +66,6 @@ from dynamo_ray.core.coordination.routing import Route, StandIns
 from dynamo_ray.core.messages.effects import Done, OperationEffect, Send
 from dynamo_ray.core.messages.messages import (
     BUSY,
-    LAPSED,
     Code,
     Merge,
     Merged,
@@ -82,13 +74,8 @@ from dynamo_ray.core.messages.messages import (
 )
 from dynamo_ray.core.messages.sizes import adds_many_siblings
 from dynamo_ray.core.messages.unions import DataRequest
-from dynamo_ray.core.versions.taking_effect import report_quorum
 
 NO_MEMORY = "the nodes' memory is full"
-TOO_FEW_REPORTS = (
-    "the write was applied, but an older value may remain, because one owner is still recovering"
-    " its data and another did not answer"
-)
 MERGED = Merged()
 # A put may end with one of these codes only if no node has applied it.
 NOT_APPLIED = frozenset({Code.UNAVAILABLE, Code.NO_MEMORY, Code.OVERLOADED, Code.EXPIRED})
@@ -126,8 +113,8 @@ class Put:
 
     An owner that was suspected from the start is sent nothing, and a stand-in gets its copy at
     once. A strict put keeps such an owner in `_skipped`, and tries it after all if the other owners
-    are too few, or once a tick has passed. A node is in both `_acks` and `_pending` if it has
-    stored one state of the keys and is being sent a second.
+    are too few, or once a tick has passed. The minter is in both `_acks` and `_pending` while it
+    is being sent a marker.
 
     The owners in `slow` are asked to mint only after the other healthy owners. `maybe_applied`
     means that an earlier attempt may already have applied the puts.
@@ -141,8 +128,6 @@ class Put:
     # A node that has refused to mint all the keys, and its reply. Once this is set, the put waits
     # for the mints in progress but asks no further node.
     _refusal: tuple[bytes, Minted] | None = None
-    # True once the client's time window for minting has ended. No further node is asked to mint.
-    _has_lapsed = False
     # The owners whose copy has gone nowhere, because no stand-in was free to take it.
     _uncovered: tuple[bytes, ...] = ()
     # The stand-ins that have refused a copy because their storage for hints is full.
@@ -152,15 +137,8 @@ class Put:
     _needed: frozenset[bytes] = frozenset()
     # The suspected owners to which a strict put has sent no copy yet. It may still need them for W.
     _skipped: tuple[bytes, ...] = ()
-    # True once the put has sent a second state, which includes the writes that the owners reported.
-    # From then on, only acknowledgements of that second state count towards W.
-    _stores_reports = False
     # True if the put succeeds with replies that would not have been enough for a strict put.
     _is_degraded = False
-    # The owners whose replies said that they may have lost earlier writes, as after a power loss.
-    _doubted: frozenset[bytes] = frozenset()
-    # The owners that copied these keys from another node after the put's first attempt began.
-    _new_owners: frozenset[bytes] = frozenset()
 
     def __init__(
         self,
@@ -199,18 +177,14 @@ class Put:
         alive = self._count_reachable()
         return self._give_up(alive) if alive < self._w else self._mint_at_next()
 
-    def on_minted(self, node: bytes, minted: Minted, age_ms: float = inf) -> list[OperationEffect]:
+    def on_minted(self, node: bytes, minted: Minted) -> list[OperationEffect]:
         """Handle `node`'s reply to a mint. The first reply's version is sent to the other owners.
-
-        `age_ms` is the time since the put's first attempt.
 
         If `node` has refused the keys while a second node is being asked, the second node may still
         mint them, so the answer waits for its reply. If the second node becomes suspected before it
         replies, the outcome of the refused keys is "unknown".
         """
         self._minting.on_end(node)
-        if 0 < minted.copied_ms <= age_ms:
-            self._new_owners |= {node}
         if minted.now_ms:
             self._results.on_time(minted.now_ms)
         if self._phase is Phase.REPLICATING:
@@ -223,29 +197,12 @@ class Put:
             return []
         return self._first_minted(node, minted)
 
-    def on_merged(
-        self,
-        node: bytes,
-        merged: Merged = MERGED,
-        request: DataRequest | None = None,
-        age_ms: float = inf,
-    ) -> list[OperationEffect]:
+    def on_merged(self, node: bytes, merged: Merged = MERGED) -> list[OperationEffect]:
         """Count the copy that `node` has stored, and answer the client if that makes a quorum."""
         self._silent.discard(node)
-        if 0 < merged.copied_ms <= age_ms:
-            self._new_owners |= {node}
+        self._pending.discard(node)
         if merged.now_ms:
             self._results.on_time(merged.now_ms)
-        if self._stores_reports and isinstance(request, Merge) and request.overwrites:
-            # This reply does not count: it acknowledges the put's first state, but `_on_quorum` has
-            # since replaced that with a second state, which the node must store too.
-            has_second = node in self._pending or node in self._acks or self.closed
-            return [] if has_second else self._send(node)
-        self._pending.discard(node)
-        if merged.doubted:
-            self._doubted |= {node}
-        if merged.reports:
-            self._results.on_reports(merged.reports)
         if self._phase is Phase.REPLICATING:
             self._acks.add(node)
         return self._check_quorum()
@@ -256,8 +213,7 @@ class Put:
         """Hedge a late mint: if every node that was asked is late, ask the next healthy owner too.
 
         Hedges are limited by a budget (hedging.py). A batch is not hedged if it has over 64 keys,
-        or adds many siblings. For a put without a context, the first owner has a time limit for
-        beginning the mint, and the hedge waits until that limit has passed.
+        or adds many siblings.
         """
         if self._phase is not Phase.MINTING or adds_many_siblings(self._mint):
             return []
@@ -383,16 +339,6 @@ class Put:
                 return self._mint_at_next() if self._refusal else self._end(Code.EXPIRED, 0)
         return self.on_deadline()
 
-    def on_lapsed(self, node: bytes) -> list[OperationEffect]:
-        """Handle a mint that `node` has refused, or was never sent, because it came too late.
-
-        A put without a context may be minted only within a time window that its client sets. After
-        the window, the put *lapses*: it asks no further node, and the client sends it again
-        (open_mints.py).
-        """
-        self._has_lapsed = True
-        return self._not_minted(node, False)
-
     def on_deadline(self) -> list[OperationEffect]:
         """Answer at the client's deadline. If already answered, stop waiting for late copies."""
         if self.answered:
@@ -403,9 +349,6 @@ class Put:
         # a second node also refuses the keys that the minter has refused.
         if self._has_quorum(self._acks):
             return self._on_quorum(self._count_copies(self._acks))
-        # The put has W copies. It was waiting only because an owner may have lost earlier writes.
-        if self._count_copies(self._acks) >= self._w:
-            return self._end_without_reports()
         return self._end(Code.UNKNOWN, self._count_copies(self._acks), self._phase is Phase.MINTING)
 
     # ---- step 1: mint
@@ -422,14 +365,11 @@ class Put:
         assert self._phase is Phase.MINTING
         if self._refusal is not None:
             return [] if self._minting.in_progress else self._first_minted(*self._refusal)
-        if self._has_lapsed:
-            self._reason, self._maybe_applied = LAPSED, self._may_have_unseen_version
-            return self._end(Code.UNKNOWN if self._maybe_applied else Code.EXPIRED, 0, close=True)
         is_resend = self._mint.again or self._may_have_unseen_version
         minter = self._minting.next()
         if minter is None:
             return [] if self._minting.in_progress or self._silent else self._give_up(0)
-        message = self._as_resend() if is_resend else self._mint
+        message = replace(self._mint, again=True) if is_resend else self._mint
         if minter not in self._route.owners:
             assert not self._strict, "a strict put is minted at an owner"
             owner = self._owner_without_copy()
@@ -437,12 +377,6 @@ class Put:
             self._hint_for[minter] = owner
             message = replace(message, hint_for=owner)
         return [Send(minter, message)]
-
-    def _as_resend(self) -> Mint:
-        """Return the mint with flags that tell a node that another node may have minted it."""
-        mint = self._mint
-        may_spare = mint.overwrites and None in mint.contexts
-        return replace(mint, again=True, may_spare=may_spare)
 
     @property
     def _may_have_unseen_version(self) -> bool:
@@ -469,17 +403,12 @@ class Put:
         self._phase = Phase.REPLICATING
         self.minter = node
         self._silent = set()
-        if minted.doubted:
-            self._doubted = frozenset({node})
         # If another node may have minted this put too, a marker that says so is added to the key's
         # clock. The minter's own state lacks that marker, so the minter then gets a copy as well.
         lacks_marks = self._results.on_minted(minted, self._may_have_unseen_version)
         if not self._results.live:
             return self._end(Code.OK, 0, close=True)
-        # The minter does not count towards W yet if it has left the cluster, or if it has kept
-        # older versions instead of replacing them. In the second case it must first report those
-        # versions, which it does in its reply to a copy.
-        if node in self._removed or self._results.has_spared:
+        if node in self._removed:  # it does not count, and its successor gets the copy
             return self._send(node) + self._replicate(node)
         self._acks.add(node)
         to_minter = self._send(node) if lacks_marks else []
@@ -564,10 +493,6 @@ class Put:
 
         A stand-in is idle once both it and the owner that it covered have acknowledged.
         """
-        # While a second state is being stored, a stand-in is not reassigned, because its reply to
-        # the earlier request could be mistaken for a reply to the new one.
-        if self._stores_reports:
-            return []
         idle = sorted(
             node for node in self._acks - self._pending if self._hint_for.get(node) in self._acks
         )
@@ -612,14 +537,8 @@ class Put:
                 self._acks | self._pending
             ):
                 return []
-            if self._awaits_more_reports():
-                return []
             return self._on_quorum(received)
         outstanding = self._pending | self._silent | self._deferred
-        # There are W copies, but no quorum yet, because an owner may have lost earlier writes.
-        if received >= self._w:
-            awaited = outstanding if self._strict else self._pending
-            return [] if awaited else self._end_without_reports()
         # Count an owner and its stand-in as two possible copies here, because the stand-in may yet
         # be reassigned to another owner.
         if outstanding and not self._strict:
@@ -630,50 +549,7 @@ class Put:
         return self._end(Code.UNKNOWN, received) if possible < self._w else []
 
     def _has_quorum(self, nodes: set[bytes]) -> bool:
-        """Return whether replies from `nodes` make a quorum, which normally means W copies.
-
-        A put without a context also needs reliable reports. If an owner may have lost writes, the
-        put therefore needs W copies at other nodes, or replies from all owners.
-        """
-        if self._count_copies(nodes) < self._w:
-            return False
-        if not self._doubted or not self._results.awaits_reports:
-            return True
-        return (
-            nodes.issuperset(self._route.owners)
-            or self._count_copies(nodes - self._doubted) >= self._w
-        )
-
-    def _has_report_quorum(self, nodes: set[bytes]) -> bool:
-        """Return whether `nodes` include enough owners to tell if this put was already replaced.
-
-        A client may have read an earlier attempt of the put, and overwritten it. If that read left
-        no marker, many owners had the put, and at least one of `nodes` must be among them
-        (core/versions/taking_effect.py).
-        """
-        # A new owner does not count, because it may have taken the place of the very owner that
-        # knew of the put. Neither does an owner that may have lost writes.
-        owners, unaware = self._route.owners, self._doubted | self._new_owners
-        return len(nodes.intersection(owners) - unaware) >= report_quorum(len(owners))
-
-    def _awaits_more_reports(self) -> bool:
-        """Return whether a resent put must wait for a further owner's report before it answers.
-
-        The report tells the put which older versions it may replace.
-        """
-        if (
-            self._results.has_spared
-            and self._results.awaits_reports
-            and self.minter in self._pending
-        ):
-            return True
-        has_quorum = self._has_report_quorum
-        can_improve = not has_quorum(self._acks) and has_quorum(self._acks | self._pending)
-        return can_improve and self._results.needs_report_quorum
-
-    def _find_survivors(self) -> bool:
-        """Look for survivors in the reports. Return whether the nodes must store a second state."""
-        return self._results.find_survivors(self._has_report_quorum(self._acks))
+        return self._count_copies(nodes) >= self._w
 
     def _has_strict_quorum(self, nodes: set[bytes]) -> bool:
         """Return whether replies from `nodes` make a strict quorum."""
@@ -690,36 +566,10 @@ class Put:
     def _on_quorum(self, received: int) -> list[OperationEffect]:
         """Answer with success, now that the put has a quorum.
 
-        A put without a context may need a second round first. The owners have reported their states
-        of the key (minted_keys.py). If those show writes that the put's state lacks, the merged
-        state is sent to the nodes, and a quorum must acknowledge it.
-        """
-        self._is_degraded |= not self._has_strict_quorum(self._acks)
-        if not self._results.awaits_reports or not self._find_survivors():
-            return self._succeed(received)
-        self._stores_reports = True
-        nodes = sorted(self._acks | self._pending)
-        self._acks = set()
-        return [effect for node in nodes for effect in self._send(node)]
-
-    def _end_without_reports(self) -> list[OperationEffect]:
-        """Answer a put that has W copies, but too few at owners that have all earlier writes.
-
-        An older value may then remain. A strict put is "unknown", and any other is degraded.
-        """
-        if self._strict:
-            self._reason = TOO_FEW_REPORTS
-            return self._end(Code.UNKNOWN, self._count_copies(self._acks - self._doubted))
-        self._is_degraded = True
-        self._find_survivors()
-        return self._succeed(self._count_copies(self._acks))
-
-    def _succeed(self, received: int) -> list[OperationEffect]:
-        """Answer with success.
-
         If the minter has refused some keys and a second node is still being asked to mint, wait for
         that node instead. Only its reply can show that those keys were applied nowhere.
         """
+        self._is_degraded |= not self._has_strict_quorum(self._acks)
         if self._minting.in_progress and not self._maybe_applied and self._results.has_open_refusal:
             return []
         return self._end(Code.OK, received)
@@ -755,9 +605,7 @@ class Put:
         if self.answered:
             return []
         self.answered = True
-        outcome = self._results.outcome(
-            code, self._w, received, self._reason, may_repeat, self._strict
-        )
+        outcome = self._results.outcome(code, self._w, received, self._reason, may_repeat)
         return [Done(replace(outcome, degraded=True) if self._is_degraded else outcome)]
 
     def check_invariants(self) -> None:
@@ -804,12 +652,7 @@ class Put:
     @property
     def holders(self) -> set[bytes] | None:
         """The nodes that are known to have stored the put, or None if no version was created."""
-        if not self.minter or not self._results.live:
-            return None
-        # Leave out the nodes that may have acknowledged only the first of the put's two states.
-        if self._stores_reports:
-            return self._acks.difference(self._pending, self._uncovered, self._hint_for.values())
-        return self._acks
+        return self._acks if self.minter and self._results.live else None
 
     def mints_at(self, node: bytes) -> bool:
         return self._phase is Phase.MINTING and node in self._minting.in_progress

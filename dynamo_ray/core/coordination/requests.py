@@ -3,14 +3,13 @@
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from math import inf
 from typing import Any, NamedTuple, cast
 
+from dynamo_ray.core.coordination.clock_read import ClockRead
 from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
 from dynamo_ray.core.coordination.get import Get
-from dynamo_ray.core.coordination.open_mints import OpenMints
 from dynamo_ray.core.coordination.put import Put
-from dynamo_ray.core.coordination.routing import Route, routes
+from dynamo_ray.core.coordination.routing import Route, minters, routes
 from dynamo_ray.core.coordination.row_results import RowResults
 from dynamo_ray.core.membership.ring import Ring, partitions_of
 from dynamo_ray.core.messages.effects import GetOutcome, PutOutcome
@@ -29,9 +28,8 @@ from dynamo_ray.core.messages.messages import (
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.context import ContextKeys
 from dynamo_ray.core.versions.digests import DIGEST_ABOVE
-from dynamo_ray.core.versions.duplicate_puts import has_marks, visible_state
+from dynamo_ray.core.versions.duplicate_puts import visible_state
 from dynamo_ray.core.versions.mint import CONCURRENT
-from dynamo_ray.core.versions.taking_effect import with_read_marks
 from dynamo_ray.core.versions.version import (
     CLOCK_HEAD,
     EMPTY_CLOCK,
@@ -85,29 +83,18 @@ class PutRequest(RowResults):
         message: ClientPut,
         routing: RoutingContext,
         slow: frozenset[bytes] = frozenset(),
-        now: float = -inf,
     ) -> None:
         super().__init__(message, routing.settings.limits)
         options = message.options
-        self.began = (options.began_ms / 1000 or -inf) if options.again else now
-        """A monotonic time before which no version of these puts can lack a marker."""
         self._message = message
         self._routing = routing
         self._contexts: list[bytes | None] = [None] * len(message.keys)
-        self._unfinished: list[int] = []
         self._ages_ms: list[int] = []
         self._degraded: list[int] = []
-        self.open_mints = OpenMints()
         self._w = options.quorum or routing.settings.w
         _check_quorum(self, self._w, routing.settings.n)
-        has_contexts = message.contexts.count(None) < len(message.contexts)
-        self._clocks = self._open_contexts(message) if has_contexts else message.contexts
+        self._clocks = self._open_contexts(message)
         self.groups = self._groups(sorted(self.left), routing, slow)
-
-    @property
-    def hold_until(self) -> float:
-        """The time from which no abandoned mint can follow a success of this request."""
-        return self.open_mints.hold_until(self._contexts)
 
     def split_again(
         self, group: Group, routing: RoutingContext, slow: frozenset[bytes]
@@ -143,20 +130,14 @@ class PutRequest(RowResults):
         final_outcome = PutOutcome(
             [outcome.contexts[at] for at in final],
             tuple(f._replace(index=index[f.index]) for f in outcome.failures if f.index in index),
-            tuple(index[at] for at in outcome.unfinished),
             outcome.ages_ms and [outcome.ages_ms[at] for at in final],
             outcome.degraded,
-            tuple(index[at] for at in outcome.spared),
         )
         self.on_outcome(group._replace(rows=[group.rows[at] for at in final]), final_outcome)
         return groups
 
     def reply(self, wall_ms: int = 0) -> PutDone | Refused:
-        optional = (
-            tuple(sorted(self._unfinished)),
-            tuple(self._ages_ms),
-            tuple(sorted(self._degraded)),
-        )
+        optional = tuple(self._ages_ms), tuple(sorted(self._degraded))
         if not self._failures:
             return PutDone(self._contexts, (), *optional)
         failures = tuple(sorted(self._failures))
@@ -165,7 +146,6 @@ class PutRequest(RowResults):
     def on_outcome(self, group: Group, outcome: PutOutcome) -> None:
         rows, clocks = group.rows, outcome.contexts
         self.left.difference_update(rows)
-        self._unfinished += [rows[at] for at in outcome.unfinished]
         if any(outcome.ages_ms):
             self._ages_ms = self._ages_ms or [0] * len(self._contexts)
             for row, age_ms in zip(rows, outcome.ages_ms, strict=True):
@@ -174,7 +154,7 @@ class PutRequest(RowResults):
             self._failures += [f._replace(index=rows[f.index]) for f in outcome.failures]
             rows = [row for row, clock in zip(rows, clocks, strict=True) if clock is not None]
             clocks = [clock for clock in clocks if clock is not None]
-        self._degraded += rows if outcome.degraded else [group.rows[at] for at in outcome.spared]
+        self._degraded += rows if outcome.degraded else ()
         keys, contexts = self._message.keys, self._contexts
         known = cast("Sequence[bytes]", clocks)
         tokens = self._routing.contexts.tokens([keys[row] for row in rows], known)
@@ -198,14 +178,15 @@ class PutRequest(RowResults):
             groups.append(Group(some_rows, put, route.owners, epoch, weight))
         return groups
 
-    def _open_contexts(self, message: ClientPut) -> list[bytes | None]:
-        clocks, verify = list(message.contexts), self._routing.contexts.open
+    def _open_contexts(self, message: ClientPut) -> list[bytes]:
+        clocks, verify = [CONCURRENT] * len(message.contexts), self._routing.contexts.open
         for row in sorted(self.left):
-            token = clocks[row]
-            if token is not None:
-                clocks[row] = CONCURRENT if token == b"" else verify(message.keys[row], token)
-                if clocks[row] is None:
-                    self.fail(row, Failure(row, Code.INVALID_CONTEXT, 0, 0))
+            if not (token := message.contexts[row]):
+                continue
+            if (clock := verify(message.keys[row], token)) is None:
+                self.fail(row, Failure(row, Code.INVALID_CONTEXT, 0, 0))
+            else:
+                clocks[row] = clock
         return clocks
 
     def _mint(self, rows: list[int], partitions: list[int]) -> Mint:
@@ -215,9 +196,7 @@ class PutRequest(RowResults):
         if len(rows) < len(message.keys):
             columns = [[column[row] for row in rows] for column in columns]
         keys, values, clocks, put_ids, ttls_ms = columns
-        again = message.options.again
-        overwrites = None in clocks or any(ttls_ms)
-        mint = Mint(keys, partitions, values, clocks, put_ids, ttls_ms, b"", again, overwrites)
+        mint = Mint(keys, partitions, values, clocks, put_ids, ttls_ms, b"", message.options.again)
         above = self._routing.digest_above
         has_large = above < max(map(len, filter(None, values)), default=0)
         return replace(mint, digest_above=above) if has_large else mint
@@ -234,23 +213,35 @@ class GetRequest(RowResults):
         self._routing = routing
         self._states: list[bytes | None] = [None] * len(message.keys)
         self._degraded: set[int] = set()
-        self._differing: list[int] = []  # rows whose owners sent different states
-        self._of_minority: list[int] = []
-        r = message.options.quorum or routing.settings.r
-        _check_quorum(self, r, routing.settings.n)
+        quorum = message.options.quorum or self._usual_quorum
+        _check_quorum(self, quorum, routing.settings.n)
         self.groups = []
         for rows, partitions, route in _split_by_route(message.keys, sorted(self.left), routing):
             is_whole = len(rows) == len(message.keys)
             keys = message.keys if is_whole else [message.keys[row] for row in rows]
-            fetch = Fetch(keys, partitions, routing.digest_above)
-            get = Get(fetch, route, r, message.options.strict, routing.nearest_owner(route, slow))
+            get = self._get(Fetch(keys, partitions, routing.digest_above), route, quorum, slow)
             epoch = routing.ring.epoch_of(partitions[0])
             self.groups.append(Group(rows, get, route.owners, epoch, KEY_COST * len(rows)))
+
+    @property
+    def _usual_quorum(self) -> int:
+        return self._routing.settings.r
+
+    def _get(self, fetch: Fetch, route: Route, quorum: int, slow: frozenset[bytes]) -> Get:
+        nearest = self._routing.nearest_owner(route, slow)
+        return Get(fetch, route, quorum, self._message.options.strict, nearest)
 
     def reply(self, wall_ms: int) -> GetDone | Refused:
         if self._failures and (refused := _busy(self._message, self._failures)):
             return refused
-        self._mark_puts(wall_ms)
+        failures = tuple(sorted(self._failures)) if self._failures else ()
+        degraded: bool | list[int] = False
+        if self._degraded:
+            rows = self._degraded - {failure.index for failure in failures}
+            degraded = degraded_of([row in rows for row in range(len(self._states))])
+        return GetDone(*self._columns(wall_ms), degraded, failures)
+
+    def _columns(self, wall_ms: int) -> tuple[Sequence[bytes | None], Sequence[bytes]]:
         # The common case is inlined in both lists, to save a function call per key.
         states = [
             state
@@ -266,23 +257,7 @@ class GetRequest(RowResults):
             else clock_of(state)
             for state in states
         ]
-        macs = self._routing.contexts.macs(self._message.keys, clocks)
-        failures = tuple(sorted(self._failures)) if self._failures else ()
-        degraded: bool | list[int] = False
-        if self._degraded:
-            rows = self._degraded - {failure.index for failure in failures}
-            degraded = degraded_of([row in rows for row in range(len(states))])
-        return GetDone(states, macs, degraded, failures)
-
-    def _mark_puts(self, wall_ms: int) -> None:
-        """Mark the puts that are resent, or that most owners may lack (rule effect-once)."""
-        # Without a limit on their age, every read with R=1 would return a marker.
-        young_ms = wall_ms - int(self._routing.settings.times.remember_s * 1000)
-        marked = [row for row, state in enumerate(self._states) if state and has_marks(state)]
-        for rows, since_ms in (self._differing, 0), (self._of_minority, young_ms), (marked, inf):
-            for row in rows:
-                if state := self._states[row]:
-                    self._states[row] = with_read_marks(state, since_ms)
+        return states, self._routing.contexts.macs(self._message.keys, clocks)
 
     def on_outcome(self, group: Group, outcome: GetOutcome) -> None:
         self.left.difference_update(group.rows)
@@ -293,11 +268,38 @@ class GetRequest(RowResults):
                 self._states[row] = state
         if outcome.degraded:
             self._degraded.update(group.rows)
-        self._differing += [group.rows[at] for at in outcome.differing]
-        if outcome.is_minority:
-            self._of_minority += group.rows
         if outcome.failures:
             self._failures += [f._replace(index=group.rows[f.index]) for f in outcome.failures]
+
+
+class ClocksRequest(GetRequest):
+    """Collects the contexts and tickets that a client reads for its puts without a context."""
+
+    def __init__(
+        self, message: ClientGet, routing: RoutingContext, slow: frozenset[bytes] = frozenset()
+    ) -> None:
+        super().__init__(message, routing, slow)
+        self._tickets: list[bytes | None] = [None] * len(message.keys)
+
+    @property
+    def _usual_quorum(self) -> int:
+        return self._routing.settings.w
+
+    def _get(self, fetch: Fetch, route: Route, quorum: int, slow: frozenset[bytes]) -> Get:
+        strict, of_clocks = (
+            self._message.options.strict,
+            Fetch(fetch.keys, fetch.partitions, 0, True),
+        )
+        return ClockRead(of_clocks, route, quorum, strict, next(minters(route, strict, slow), b""))
+
+    def _columns(self, wall_ms: int) -> tuple[Sequence[bytes | None], Sequence[bytes]]:
+        clocks = [clock or EMPTY_CLOCK for clock in self._states]
+        return self._tickets, self._routing.contexts.tokens(self._message.keys, clocks)
+
+    def on_outcome(self, group: Group, outcome: GetOutcome) -> None:
+        super().on_outcome(group, outcome)
+        for row, ticket in zip(group.rows, outcome.tickets, strict=False):
+            self._tickets[row] = ticket
 
 
 def _check_quorum(results: RowResults, needed: int, n: int) -> None:

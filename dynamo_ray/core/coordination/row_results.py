@@ -3,7 +3,7 @@
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
 
-from dynamo_ray.core.messages.messages import LAPSED, Code, Failure
+from dynamo_ray.core.messages.messages import Code, Failure
 from dynamo_ray.core.messages.unions import ClientReply, ClientRequest
 from dynamo_ray.core.settings import Limits
 
@@ -34,11 +34,10 @@ class RowResults(ABC):
         self.left.discard(row)
         self._failures.append(why._replace(index=row))
 
-    def on_not_started(self, rows: Iterable[int], copies: int, has_lapsed: bool = False) -> None:
-        why, text = (Code.EXPIRED, LAPSED) if has_lapsed else (Code.OVERLOADED, QUEUE_TIMEOUT)
+    def on_not_started(self, rows: Iterable[int], copies: int) -> None:
         for row in rows:
-            code = Code.UNKNOWN if self.maybe_applied(row) else why
-            self.fail(row, Failure(row, code, copies, 0, text))
+            code = Code.UNKNOWN if self.maybe_applied(row) else Code.OVERLOADED
+            self.fail(row, Failure(row, code, copies, 0, QUEUE_TIMEOUT))
 
     def maybe_applied(self, row: int) -> bool:
         """True if the write at index `row` may take effect although no node has confirmed it."""

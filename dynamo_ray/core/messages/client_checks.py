@@ -11,6 +11,7 @@ from dynamo_ray.core.messages.exact import (
     is_number,
 )
 from dynamo_ray.core.messages.messages import (
+    ClientClocks,
     ClientGet,
     ClientPut,
 )
@@ -173,7 +174,7 @@ def _check_put(message: ClientPut) -> None:
         message,
         keys=_BYTES,
         values=_BYTES_OR_NONE,
-        contexts=_BYTES_OR_NONE,
+        contexts=_BYTES,
         put_ids=_BYTES,
         ttls_ms=_INTS,
     )
@@ -185,16 +186,17 @@ def _check_put(message: ClientPut) -> None:
             "the lifetime (TTL) of a put is out of range; pass one of up to 100 years, or 0 for no"
             " expiry"
         )
-    if {PUT_ID_BYTES} != set(map(len, message.put_ids)):
+    if not {PUT_ID_BYTES, 2 * PUT_ID_BYTES}.issuperset(map(len, message.put_ids)):
         raise BadMessageError(
-            f"the request has a put id that is not {PUT_ID_BYTES} bytes long; fix the client that"
-            " sent it"
+            f"the request has a put id that is not {PUT_ID_BYTES} bytes long, apart from its"
+            " ticket; fix the client that sent it"
         )
 
 
 CHECKS: dict[Any, Callable[[Any], None]] = {
     ClientPut: _check_put,
     ClientGet: _check_get,
+    ClientClocks: _check_get,
     ClientExact: _check_exact,
     ClientRange: _check_range,
     ClientPoll: _check_poll,

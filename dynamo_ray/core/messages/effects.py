@@ -1,7 +1,6 @@
 """Effects: the I/O that a state machine returns as data, for its server to perform."""
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import field
 
 from dynamo_ray.core.membership.membership import Slot
 from dynamo_ray.core.messages.messages import AllRefused, Failure, Frames
@@ -152,10 +151,8 @@ class Fsync:
 class PutOutcome:
     contexts: Sequence[bytes | None]
     failures: Sequence[Failure] = ()
-    unfinished: Sequence[int] = ()  # as in PutDone
-    ages_ms: Sequence[int] = ()  # likewise
+    ages_ms: Sequence[int] = ()  # as in PutDone
     degraded: bool = False  # the successful puts lack a strict quorum
-    spared: Sequence[int] = ()  # the successful puts that have left what may be an older value
 
 
 @value
@@ -163,9 +160,7 @@ class GetOutcome:
     states: Sequence[bytes | None]
     degraded: bool = False
     failures: Sequence[Failure] = ()
-    # How the states were found: the keys whose replies differed, and whether most owners replied.
-    differing: Sequence[int] = field(default=(), compare=False)
-    is_minority: bool = field(default=False, compare=False)
+    tickets: Sequence[bytes | None] = ()  # if the states are only clocks
 
 
 @value

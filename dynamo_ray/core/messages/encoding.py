@@ -14,10 +14,12 @@ from dynamo_ray.core.messages.client_checks import CLIENT_KINDS as CLIENT_KINDS
 from dynamo_ray.core.messages.client_checks import BadMessageError as BadMessageError
 from dynamo_ray.core.messages.exact import ExactDone
 from dynamo_ray.core.messages.messages import (
+    ClientClocks,
     ClientGet,
     ClientPut,
     Failure,
     Fetch,
+    Fetched,
     GetDone,
     Merge,
     Merged,
@@ -66,10 +68,10 @@ def _getter_with_options(cls: Any) -> Callable[[Any], tuple[Any, ...]]:
 
 _GETTERS = {cls: _getter(cls) for cls in _CLASSES}
 # The usual messages of puts and gets are short, in the same form as the C code writes and expects.
-_OPTIONAL_FIELDS = {Fetch: 1, Merge: 3, Minted: 3, PutDone: 3, Mint: 4, Merged: 4}
+_OPTIONAL_FIELDS = {Fetch: 2, Fetched: 1, Mint: 2, Minted: 1, Merge: 2, Merged: 1, PutDone: 2}
 _GETTERS |= {cls: _getter_with_optional_end(cls, count) for cls, count in _OPTIONAL_FIELDS.items()}
 # The number of columns before the RequestOptions.
-_COLUMNS = {cls: len(fields(cls)) - 1 for cls in (ClientPut, ClientGet)}
+_COLUMNS = {cls: len(fields(cls)) - 1 for cls in (ClientPut, ClientGet, ClientClocks)}
 _GETTERS |= {cls: _getter_with_options(cls) for cls in _COLUMNS}
 
 

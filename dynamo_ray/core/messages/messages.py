@@ -6,16 +6,12 @@ i-th key. A request's deadline, epoch and call number are sent in the frame arou
 Some fields have further rules:
 
 - A put's `ttls_ms` are encoded as in core/versions/expiry.py.
-- `Mint.overwrites` and `Merge.overwrites` are also sent for a put with a TTL, whose flag in a Merge
-  is false if it has a context. The report that a node then sends of the replaced versions may have
-  at most `limits.batch_bytes`.
+- A put id may be followed by the ticket of a put without a context (core/versions/tickets.py).
 - `Minted.states` has each key's new version, and a clock of the versions that it replaces. For a
-  recognised retry, it has the key's whole state. The client may then need other clocks, which
-  `contexts` carries.
+  recognised retry or an overtaken put, it has the key's whole state. The client then needs another
+  clock, which `contexts` carries.
 - `now_ms` is set if a version with an expiry is dated over a second before it. `PutDone.ages_ms` is
   the difference.
-- `copied_ms` is set for 10 × `times.timeout_max_s` after the node has copied the partition. The
-  node may not know a put that is older.
 - If an exact key refuses an operation id with EXPIRED, `Failure.required` is a timestamp that the
   key accepts, or 0.
 - Despite its name, a `Refused` with the code UNKNOWN may have had an effect.
@@ -24,6 +20,7 @@ Some fields have further rules:
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from enum import IntEnum
+from itertools import zip_longest
 from typing import Any, ClassVar, NamedTuple
 
 from dynamo_ray.core.messages.options import NO_OPTIONS, RequestOptions
@@ -60,9 +57,6 @@ ALWAYS_REFUSED = frozenset(
 BUSY = frozenset({Code.OVERLOADED, Code.EXPIRED})
 # All refusals for which that holds. After OTHER_EPOCH, the sender first needs a newer view.
 TRANSIENT = BUSY | {Code.NOT_READY, Code.OTHER_EPOCH}
-# The text of a put that has missed its window, with EXPIRED, or UNKNOWN if it may have been minted
-# before. Do not reword: clients compare it.
-LAPSED = "no node has answered the write in time, because the cluster is slow"
 NO_SPACE_CODES = frozenset({Code.NO_MEMORY, Code.READ_ONLY, Code.OVERLOADED})
 
 
@@ -70,27 +64,22 @@ NO_SPACE_CODES = frozenset({Code.NO_MEMORY, Code.READ_ONLY, Code.OVERLOADED})
 class Mint:
     """A request that a node apply a batch of puts, creating a new version for each.
 
-    The lists have one entry per put. A None in `values` deletes the key. A None in `contexts` (the
-    causal contexts) overwrites whatever the node holds. If the node is a fallback replica,
-    `hint_for` names the owner that it replaces. `again` is True if another node may already have
-    applied these puts. `overwrites` is True if a put has no context or has a TTL, and asks for the
-    optional fields of the reply. Unless `digest_above` is 0, the reply omits a put's own value from
-    a state of more bytes (core/versions/digests.py). `may_spare` lets a resent put without a
-    context leave its work to a second put (core/versions/taking_effect.py).
+    The lists have one entry per put. A None in `values` deletes the key. If the node is a fallback
+    replica, `hint_for` names the owner that it replaces. `again` is True if another node may
+    already have applied these puts. Unless `digest_above` is 0, the reply omits a put's own value
+    from a state of more bytes (core/versions/digests.py).
     """
 
     KIND: ClassVar[int] = 10
     keys: Sequence[bytes]
     partitions: Sequence[int]
     values: Sequence[bytes | None]
-    contexts: Sequence[bytes | None]
+    contexts: Sequence[bytes]
     put_ids: Sequence[bytes]
     ttls_ms: Sequence[int]
     hint_for: bytes = b""
     again: bool = False
-    overwrites: bool = False
     digest_above: int = 0
-    may_spare: bool = False
 
 
 @value
@@ -98,10 +87,8 @@ class Merge:
     """A request that a node merge these states into its own copies of the keys.
 
     If `durable` is set, the node fsyncs them before it replies, whatever its durability level.
-    `overwrites` flags the states of puts without a context, for which the node must report what
-    else it holds. It is empty if there are none, unless a put has a TTL. `is_needed` says that a
+    `has_ttl` says that they are those of new puts, one of which has a TTL. `is_needed` says that a
     put lacks W copies without this hinted one, which may therefore use all the room for hints.
-    With `digest_reports`, a report that is too long is a digest instead of a bare clock.
     """
 
     KIND: ClassVar[int] = 11
@@ -110,24 +97,27 @@ class Merge:
     states: Sequence[bytes]
     hint_for: bytes = b""
     durable: bool = False
-    overwrites: Sequence[bool] = ()
+    has_ttl: bool = False
     is_needed: bool = False
-    digest_reports: bool = False
 
 
 @value
 class Fetch:
-    """A request for keys' states. Unless `digest_above` is 0, larger ones come as digests."""
+    """A request for keys' states. Unless `digest_above` is 0, larger ones come as digests.
+
+    With `only_clocks`, it asks for the states' clocks, and for tickets.
+    """
 
     KIND: ClassVar[int] = 12
     keys: Sequence[bytes]
     partitions: Sequence[int]
     digest_above: int = 0
+    only_clocks: bool = False
 
 
 COLUMNS: dict[type, tuple[str, ...]] = {
     Mint: ("keys", "partitions", "values", "contexts", "put_ids", "ttls_ms"),
-    Merge: ("keys", "partitions", "states", "overwrites"),
+    Merge: ("keys", "partitions", "states"),
     Fetch: ("keys", "partitions"),
 }
 
@@ -141,39 +131,32 @@ def with_rows(message: Any, columns: Iterable[str], rows: Sequence[int]) -> Any:
 class Minted:
     """A node's reply to a write: each key's new version (`states`) and new causal context.
 
-    Both are None for a key that the node refused, and `codes` gives the reason. The last three
-    fields are as in Merged.
+    Both are None for a key that the node refused, and `codes` gives the reason. `now_ms` is as in
+    Merged.
     """
 
     KIND: ClassVar[int] = 20
     states: Sequence[bytes | None]
-    contexts: Sequence[bytes | None]  # empty if each context equals the clock of its delta
+    contexts: Sequence[bytes | None]  # None for the clock of the state; empty if all are None
     codes: Sequence[int] = ()  # empty if all keys are OK
-    doubted: bool = False
     now_ms: int = 0
-    copied_ms: int = 0
 
     @property
     def clocks(self) -> Sequence[bytes | None]:
-        return self.contexts or [clock_of(state or b"") for state in self.states]
+        pairs = zip_longest(self.contexts, self.states)
+        return [context or (state and clock_of(state)) for context, state in pairs]
 
 
 @value
 class Merged:
     """A node's acknowledgement that it has merged and persisted all states of a request.
 
-    The fields are set only if the request `overwrites`. `doubted` says that this owner may have
-    lost writes. `reports` has a pair (row, state) for each such put that has not replaced all that
-    the node has seen. A state that would make the reply too long becomes its clock or digest.
-    `now_ms` is the node's time, if a version seems old to it (core/versions/dates.py).
-    For a resent put, `copied_ms` is the time since the node copied the keys, if that was recently.
+    If the request `has_ttl` and a version seems old to the node, `now_ms` is the node's time
+    (core/versions/dates.py).
     """
 
     KIND: ClassVar[int] = 21
-    doubted: bool = False
-    reports: Sequence[tuple[int, bytes]] = ()
     now_ms: int = 0
-    copied_ms: int = 0  # only in reply to `digest_reports` or `may_spare`
 
 
 @value
@@ -181,12 +164,14 @@ class Fetched:
     """A node's reply to a read: the state of each key, or None if the node lacks the key.
 
     `complete` is False if the node is a fallback replica or may have lost writes. The reply then
-    does not count towards the read quorum.
+    does not count towards the read quorum. In a reply with clocks, `ticket` is the first key's, and
+    the others follow it. It is empty if the node cannot issue any.
     """
 
     KIND: ClassVar[int] = 22
     states: Sequence[bytes | None]
     complete: bool = True
+    ticket: bytes = b""
 
 
 @value
@@ -221,21 +206,17 @@ class AllRefused:
 class ClientPut:
     """A client's batch of puts and deletes, as lists with one entry per key.
 
-    An entry of `contexts` is the causal context from an earlier get or put. It may also be None to
-    overwrite the key, or b"" to add a sibling.
+    An entry of `contexts` is the causal context from an earlier read or put, or b"" to add a
+    sibling.
     """
 
     KIND: ClassVar[int] = 40
     keys: Sequence[bytes]
     values: Sequence[bytes | None]
-    contexts: Sequence[bytes | None]
+    contexts: Sequence[bytes]
     put_ids: Sequence[bytes]
     ttls_ms: Sequence[int]
     options: RequestOptions = NO_OPTIONS
-
-    def with_options(self, options: RequestOptions) -> ClientPut:
-        """Return a copy with other options, in a tenth of the time of `dataclasses.replace`."""
-        return ClientPut(self.keys, self.values, self.contexts, self.put_ids, self.ttls_ms, options)
 
 
 @value
@@ -243,6 +224,17 @@ class ClientGet:
     KIND: ClassVar[int] = 41
     keys: Sequence[bytes]
     options: RequestOptions = NO_OPTIONS
+
+
+@value
+class ClientClocks(ClientGet):
+    """A client's read of the contexts for puts whose callers have given none.
+
+    Its quorum is that of the puts. The reply is a GetDone, whose `states` are the tickets or None,
+    and whose `macs` are the whole contexts (core/coordination/clock_read.py).
+    """
+
+    KIND: ClassVar[int] = 49
 
 
 class Failure(NamedTuple):
@@ -263,8 +255,6 @@ class Failure(NamedTuple):
 class PutDone:
     """The reply to a client's puts, with each key's new context (None if its put failed).
 
-    `unfinished` lists the puts without a context that have left a survivor. The client must make
-    each again with its new context, which covers the survivors (core/client/second_puts.py).
     `ages_ms` is empty, or says how long ago each put's lifetime began, with 0 for most puts. The
     client must fail a put that is older than its call (core/client/misdated_puts.py).
     `degraded` lists the successful puts that fewer than W owners took.
@@ -273,17 +263,12 @@ class PutDone:
     KIND: ClassVar[int] = 50
     contexts: Sequence[bytes | None]
     failures: Sequence[Failure] = ()
-    unfinished: Sequence[int] = ()
     ages_ms: Sequence[int] = ()
     degraded: Sequence[int] = ()
 
     @property
     def ages(self) -> Sequence[int]:
         return self.ages_ms or [0] * len(self.contexts)
-
-    @property
-    def flags(self) -> Sequence[bool]:
-        return _flags(self.unfinished, len(self.contexts))
 
     @property
     def degraded_flags(self) -> Sequence[bool]:

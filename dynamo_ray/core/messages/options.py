@@ -12,15 +12,11 @@ class RequestOptions(NamedTuple):
 
     `quorum` is the number of nodes that must reply, or 0 for the cluster's default. With `strict`,
     fallback replicas do not count. `again` is set when retrying puts that may have been applied.
-    `mint_by_ms` ends the window of puts without a context, on the coordinator's monotonic clock.
-    If such puts are resent, `began_ms` is a time on that clock before their first attempt.
     """
 
     quorum: int
     strict: bool
     again: bool = False
-    mint_by_ms: int = 0
-    began_ms: int = 0
 
     @property
     def fields(self) -> tuple[Any, ...]:
@@ -36,8 +32,4 @@ _TYPES = [*map(type, NO_OPTIONS)]
 
 
 def are_valid(options: RequestOptions) -> bool:
-    return (
-        [*map(type, options)] == _TYPES
-        and min(options) >= 0
-        and (options.quorum < 2**31 and max(options) < 2**63)
-    )
+    return [*map(type, options)] == _TYPES and 0 <= options.quorum < 2**31

@@ -2,6 +2,7 @@
 
 from dynamo_ray.core.messages.messages import ClientPut, Mint
 from dynamo_ray.core.messages.unions import ClientRequest
+from dynamo_ray.core.versions.mint import PUT_ID_BYTES
 
 # Handling one key costs the cluster as much as handling this many bytes of a value (measured).
 KEY_COST = 1024
@@ -15,12 +16,12 @@ def size_of(request: ClientRequest) -> int:
 
 
 def adds_many_siblings(puts: ClientPut | Mint) -> bool:
-    """Return whether a batch has many puts with a context for the same keys.
+    """Return whether a batch has many puts without a ticket for the same keys.
 
     Such a batch is not hedged. It is slow at any member, and its duplicates would fill those keys.
     """
     if len(puts.keys) <= MAX_HEDGED_SIBLINGS:
         return False
-    rows = zip(puts.keys, puts.contexts, strict=True)
-    keys = [key for key, context in rows if context is not None]
+    rows = zip(puts.keys, puts.put_ids, strict=True)
+    keys = [key for key, put_id in rows if len(put_id) == PUT_ID_BYTES]
     return len(keys) - len(set(keys)) > MAX_HEDGED_SIBLINGS

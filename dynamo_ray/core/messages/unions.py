@@ -2,6 +2,7 @@
 
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, FetchedExact, FetchExact, Operate
 from dynamo_ray.core.messages.messages import (
+    ClientClocks,
     ClientGet,
     ClientPut,
     ClientTraced,
@@ -105,7 +106,7 @@ PeerResult = NodeReply | None
 
 # ---- between a client and a coordinator
 
-ClientRequest = ClientPut | ClientGet | ClientExact
+ClientRequest = ClientPut | ClientGet | ClientClocks | ClientExact
 ClientReply = PutDone | GetDone | ExactDone | Refused
 
 Request = NodeRequest | Poll | ClientRequest | ClientRange | ClientPoll | ClientTraced

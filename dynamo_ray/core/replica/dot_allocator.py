@@ -13,6 +13,7 @@ from array import array
 from dynamo_ray.core.versions.clock import KEY_EPOCH_BYTES, Dot
 from dynamo_ray.core.versions.mint import own_dot
 from dynamo_ray.core.versions.self_contained import FOREVER, Lifetime, is_flagged, key_epoch_after
+from dynamo_ray.core.versions.tickets import ticket_of
 from dynamo_ray.core.versions.version import clock_of
 
 
@@ -22,8 +23,8 @@ class DotAllocator:
         self.prefix = b""
         """The first bytes of every writer id of this incarnation: node and incarnation."""
         self.begun = False
-        # The last key epoch. It is in an array so that the fast path can increment it too.
-        self.last = array("Q", [0])
+        # The last key epoch and the last ticket, in an array so that the fast path can raise them.
+        self.last = array("Q", [0, 0])
         self.ended: set[bytes] = set()
         """The stored keys whose next version must get a new writer id."""
 
@@ -54,6 +55,13 @@ class DotAllocator:
         self.last[0] = key_epoch_after(self.last[0], flagged)
         return self.last[0].to_bytes(KEY_EPOCH_BYTES, "big")
 
+    def next_tickets(self, count: int) -> bytes:
+        """Issue `count` tickets, and return the first, or b"" without an incarnation."""
+        if not self.begun:
+            return b""
+        self.last[1] += count
+        return ticket_of(self.prefix, self.last[1] - count + 1)
+
     def watch(self, key: bytes, before: bytes | None, after: bytes) -> None:
         """Flag `key` if a merge brings back a vector clock entry that this node had forgotten.
 
@@ -68,10 +76,10 @@ class DotAllocator:
         if newest is not None and (mine is None or newest.writer != mine.writer):
             self.ended.add(key)
 
-    def on_minted(self, key: bytes, dot: Dot, after: bytes, with_context: bool) -> None:
+    def on_minted(self, key: bytes, dot: Dot, after: bytes) -> None:
         assert dot.counter > 0 and dot.writer.startswith(self.prefix)
         # The put's context may contain a later key epoch of this node, which must not be resumed.
-        newest = own_dot(after, self.prefix) if with_context else dot
+        newest = own_dot(after, self.prefix)
         if newest is not None and newest.writer != dot.writer:
             self.ended.add(key)
         elif self.ended:

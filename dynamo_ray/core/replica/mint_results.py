@@ -38,11 +38,10 @@ def minted_reply(rows: Sequence[MintedRow]) -> Minted:
     """Return the reply with these results, without the columns that its receiver can derive."""
     codes = [row.code for row in rows]
     states = [row.state for row in rows]
-    contexts = [row.context for row in rows]
-    if any(codes):
-        return Minted(states, contexts, codes)
-    are_clocks = contexts == [clock_of(state or b"") for state in states]
-    return Minted(states, () if are_clocks else contexts)
+    contexts = [
+        None if not state or context == clock_of(state) else context for _, state, context in rows
+    ]
+    return Minted(states, contexts if any(contexts) else (), codes if any(codes) else ())
 
 
 def has_too_many_siblings(held: bytes | None, state: bytes, limits: Limits) -> bool:

@@ -35,10 +35,6 @@ class RecentPuts:
         self._rotated_ms = 0
         self._aside: list[dict[bytes, bytes]] = []
         self._skips_rotation = False
-        self._now_ms = 0
-        self._copied: dict[int, int | None] = {}
-        """The partitions whose keys the node has copied within `keep_ms`, without seeing their
-        earlier puts. Each has the time of that, or None until the next tick."""
 
     def __len__(self) -> int:
         return len(self._young) + len(self._old)
@@ -110,22 +106,7 @@ class RecentPuts:
     def get(self, put_id: bytes) -> bytes | None:
         return self._young.get(put_id) or self._old.get(put_id)
 
-    def on_copied(self, partitions: Iterable[int]) -> None:
-        self._copied |= dict.fromkeys(partitions)
-
-    def since_copy_ms(self, partitions: Iterable[int]) -> int:
-        """Return a lower bound on the time since the node last copied one of `partitions`.
-
-        The node may not know the puts from before that. The result is 0 if it has copied none.
-        """
-        times = (self._copied[one] for one in partitions if one in self._copied)
-        return min((1 if at is None else max(1, self._now_ms - at) for at in times), default=0)
-
     def on_tick(self, now_ms: int) -> None:
-        self._now_ms = now_ms
-        if self._copied:
-            times = {one: now_ms if at is None else at for one, at in self._copied.items()}
-            self._copied = {one: at for one, at in times.items() if now_ms - at < self._keep_ms}
         if now_ms - self._rotated_ms >= self._keep_ms:
             self._rotated_ms = now_ms
             if not self._skips_rotation:

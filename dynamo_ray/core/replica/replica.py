@@ -48,25 +48,30 @@ from dynamo_ray.core.replica.retried_puts import (
     outdated_puts,
     result_of_retry,
 )
-from dynamo_ray.core.replica.survivor_reports import reports_of, rows_to_report
 from dynamo_ray.core.replica.unpersisted import Changes, WriteQueue
 from dynamo_ray.core.settings import Limits, Settings
 from dynamo_ray.core.versions.clock import Dot
 from dynamo_ray.core.versions.dates import has_old_date
 from dynamo_ray.core.versions.digests import with_digests, without_value
 from dynamo_ray.core.versions.duplicate_puts import (
-    Seen,
     has_hidden_more,
     mark_in,
     mark_of,
-    with_mark,
     with_outdated_covered,
 )
 from dynamo_ray.core.versions.merge import merge_into, replaced
-from dynamo_ray.core.versions.mint import CONCURRENT, VersionBody, mint
+from dynamo_ray.core.versions.mint import (
+    CONCURRENT,
+    PUT_ID_BYTES,
+    VersionBody,
+    is_long,
+    mint,
+    shortened,
+    stored_put_id,
+)
 from dynamo_ray.core.versions.self_contained import is_droppable, lifetime_of_write
 from dynamo_ray.core.versions.state_editing import RemovedVersion
-from dynamo_ray.core.versions.taking_effect import MintTerms, sparing_delta
+from dynamo_ray.core.versions.tickets import with_rivals
 from dynamo_ray.core.versions.version import (
     EMPTY_CLOCK,
     EXPIRY_AT,
@@ -75,7 +80,6 @@ from dynamo_ray.core.versions.version import (
     Kind,
     MalformedStateError,
     clock_of,
-    date_of_write,
     decode_dot,
     dot_of,
     put_ids_of,
@@ -178,14 +182,10 @@ class Replica:
         if message.hint_for:
             stored = [row for row in rows if minted.states[row] is not None]
             self._add_hints(message.hint_for, message, stored, changes)
-        if message.overwrites:
-            if self._doubts(message):
-                minted = replace(minted, doubted=True)
-            # Only a retried put can have been dated by another node.
-            if self.recognised > recognised_before and self._finds_old(minted.states, now_ms):
-                minted = replace(minted, now_ms=now_ms)
-        if message.may_spare:
-            minted = replace(minted, copied_ms=self.puts.since_copy_ms(message.partitions))
+        # Only a retried put can have been dated by another node.
+        is_dated_elsewhere = self.recognised > recognised_before and any(message.ttls_ms)
+        if is_dated_elsewhere and self._finds_old(minted.states, now_ms):
+            minted = replace(minted, now_ms=now_ms)
         if above := message.digest_above:
             pairs = zip(minted.states, message.values, strict=True)
             minted = replace(minted, states=[without_value(*pair, above) for pair in pairs])
@@ -200,7 +200,6 @@ class Replica:
         if message.hint_for and not fits(_size(message.states)):
             return [Reply(to, HINTS_FULL)]
         changes = Changes()
-        to_report = rows_to_report(self.maps, message, self.expired_ms, self.puts)
         for row in self.importer.merge(message, changes):  # the rows that the C code leaves
             key = message.keys[row]
             partition = message.partitions[row]
@@ -209,14 +208,8 @@ class Replica:
                 self._merge_one(key, partition, self.pruned.filter(key, state), changes)
         if message.hint_for:
             self._add_hints(message.hint_for, message, range(len(message.keys)), changes)
-        is_doubted = bool(message.overwrites) and self._doubts(message)
-        room = self._limits.batch_bytes
-        reports = reports_of(self.maps, message, to_report, room) if to_report else ()
-        merged = Merged(is_doubted, reports)
-        if message.overwrites and self._finds_old(message.states, now_ms):
-            merged = replace(merged, now_ms=now_ms)
-        if message.digest_reports:
-            merged = replace(merged, copied_ms=self.puts.since_copy_ms(message.partitions))
+        is_old = message.has_ttl and self._finds_old(message.states, now_ms)
+        merged = Merged(now_ms if is_old else 0)
         return self._persist(to, merged, changes, message.keys, message.durable)
 
     def on_fetch(self, to: ReplyTo, message: Fetch) -> list[Effect]:
@@ -226,19 +219,19 @@ class Replica:
             maps[partition].get(key)
             for partition, key in zip(message.partitions, message.keys, strict=True)
         ]
+        ticket = b""
+        if message.only_clocks:
+            states = [state and clock_of(state) for state in states]
+            ticket = self.dots.next_tickets(len(states))
         if len(states) > 1 and _size(states) > self._limits.batch_bytes:
             return [Reply(to, TOO_LONG)]
         if message.digest_above:
             states = with_digests(states, message.digest_above)
         complete = self._has_all_data(message.partitions)
-        return [Reply(to, Fetched(states, complete), self.queue.pending_at(message.keys))]
+        return [Reply(to, Fetched(states, complete, ticket), self.queue.pending_at(message.keys))]
 
     def _has_all_data(self, partitions: Sequence[int]) -> bool:
         return self.owned.issuperset(partitions) and self.doubted.isdisjoint(partitions)
-
-    def _doubts(self, message: Mint | Merge) -> bool:
-        """Return whether this node is asked as an owner, but may lack acknowledged writes."""
-        return not message.hint_for and not self._has_all_data(message.partitions)
 
     def _finds_old(self, states: Sequence[bytes | None], now_ms: int) -> bool:
         """Return whether an expiry seems to count from too early a time (versions/dates.py)."""
@@ -255,58 +248,44 @@ class Replica:
         put_id = message.put_ids[row]
         ttl_ms = message.ttls_ms[row]
         held = self.maps[partition].get(key)
-        try:
-            terms = MintTerms.of(
-                put_id, value, context, ttl_ms, held if message.may_spare else None
-            )
-        except MalformedStateError:
-            return INVALID_CONTEXT
-        stored_id = terms.stored_id
-
-        if held is not None and context is not None and lacks_room(held, value, self._limits):
+        stored_id, has_ticket = (
+            stored_put_id(put_id, value, context, ttl_ms),
+            len(put_id) > PUT_ID_BYTES,
+        )
+        if held is not None and not has_ticket and lacks_room(held, value, self._limits):
             if key not in self._full or self._full[key].state != held:
                 self._full[key] = FullKey(held)
             if self._full[key].only_adds(stored_id, context) and self.puts.get(stored_id) is None:
                 return TOO_MANY_SIBLINGS
-        earlier = self._minted_before(held, stored_id)
-        if earlier is not None and not terms.has_more_to_replace(held):
-            self.recognised += 1
-            # The whole state would carry the values that the put has spared, which may be large.
-            if (
-                held
-                and message.may_spare
-                and context is None
-                and (again := sparing_delta(held, stored_id))
-            ):
-                return MintedRow(Code.OK, again, clock_of(again))
-            if terms.seen is Seen.SECOND:  # its context names writes that its caller never saw
-                context = with_mark(EMPTY_CLOCK, mark_of(put_id, stored_id, terms.seen))
-            return result_of_retry(held, earlier, context)
-
         try:
-            covered = terms.context and self._effective_context(key, held, terms.context)
+            if (earlier := self._minted_before(held, stored_id)) is not None:
+                self.recognised += 1
+                return result_of_retry(held, earlier, context)
+            covered = self._effective_context(key, held, context)
+            if held is not None and has_ticket:
+                if (raced := with_rivals(held, covered, stored_id)) is None:
+                    # The rival that has overtaken the put needs W copies in its place.
+                    return MintedRow(Code.OK, held, EMPTY_CLOCK)
+                covered = raced
             lifetime = lifetime_of_write(held, covered, value, ttl_ms, now_ms)
             dot = self.dots.next_dot(key, held, lifetime)
             kind = Kind.TOMBSTONE if value is None else Kind.VALUE
-            date_ms = date_of_write(now_ms, terms.has_context)
-            body = VersionBody(kind, date_ms, lifetime.expiry_ms, stored_id, value or b"")
+            body = VersionBody(kind, now_ms, lifetime.expiry_ms, stored_id, value or b"")
             minted = mint(held, dot, covered, body)
         except MalformedStateError:
             return INVALID_CONTEXT
         if message.again or message.hint_for:  # another node may mint this put too
-            minted = marked(minted, mark_of(put_id, stored_id, terms.seen))
-        state, delta, removed = minted
-        if earlier is not None and held and (outdated := self._already_replaced(held, delta)):
-            state, removed = merge_into(held, delta, outdated)
-            delta = state  # only with its successor is the second put hidden at other nodes
-        if not terms.adds_duplicate and has_too_many_siblings(held, state, self._limits):
+            minted = marked(minted, mark_of(put_id, stored_id))
+        if has_too_many_siblings(held, minted.state, self._limits):
             return TOO_MANY_SIBLINGS
 
-        if held is not None and has_hidden_more(state, held, delta):
+        if held is not None and has_hidden_more(minted.state, held, minted.delta):
             self._corrections.add(key, partition, self.queue.next)
-        self._store(key, partition, held, state, changes, removed, delta)
-        self.dots.on_minted(key, dot, state, covered is not None)
-        return MintedRow(Code.OK, delta, terms.context_after(minted))
+        self._store(key, partition, held, minted.state, changes, minted.gone, minted.delta)
+        self.dots.on_minted(key, dot, minted.state)
+        if is_long(context):
+            minted = shortened(minted, dot)
+        return MintedRow(Code.OK, minted.delta, minted.context)
 
     def _minted_before(self, held: bytes | None, stored_id: bytes) -> Dot | None:
         """Return the dot or the mark by which this node already knows a put, or None."""
@@ -433,7 +412,6 @@ class Replica:
         """Take what the node has read from its disk beside the states."""
         self.puts = puts
         self.doubted = doubted
-        puts.on_copied(self.in_doubt)
         self.load_hints(hints)
 
     def load_hints(self, hints: dict[bytes, bytes]) -> None:
@@ -510,7 +488,6 @@ class Replica:
             for partition, target in self.transferred_to.items()
             if partition not in self.owned
         }
-        self.puts.on_copied(self.owned - before)
         self.doubted |= before - self.owned  # former partitions will miss new writes
         self.hints.on_ring(placement.ring, self.node, self.maps)
         self._ring = placement.ring
@@ -526,7 +503,6 @@ class Replica:
         self._full.clear()
         self.hints.on_tick()
         self.puts.on_tick(now_ms)
-        self.puts.on_copied(self.in_doubt)  # the first tick after the copy dates it
         self.pruned.on_tick(now_ms)
         self.key_index.on_tick(now_ms)
         self.fingerprints.on_tick(now_ms)

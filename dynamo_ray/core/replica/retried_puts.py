@@ -33,12 +33,12 @@ from dynamo_ray.core.versions.version import clock_of, decode
 MAX_CORRECTIONS = 1_000  # anti-entropy repairs the keys beyond this limit
 
 
-def result_of_retry(held: bytes | None, earlier: Dot, context: bytes | None) -> MintedRow:
+def result_of_retry(held: bytes | None, earlier: Dot, context: bytes) -> MintedRow:
     """Return the result of a put that has already been minted, with the dot `earlier`."""
     # This node may have deleted the key since, and then received it again without the put.
     if held is None or not decode(clock_of(held)).clock.covers(earlier):
         return UNKNOWN
-    return MintedRow(Code.OK, held, retry_context(held, earlier, context))
+    return MintedRow(Code.OK, held, retry_context(earlier, context))
 
 
 def marked(minted: MintResult, mark: Dot) -> MintResult:

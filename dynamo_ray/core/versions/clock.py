@@ -89,15 +89,6 @@ def clock(vector: dict[bytes, int], beyond: Iterable[Dot] = ()) -> Clock:
     return Clock(compact, frozenset(after_gap))
 
 
-def before(whole: Clock, dots: Iterable[Dot]) -> Clock:
-    """Return a clock without `dots`, and without the later dots of their writers."""
-    vector, beyond = dict(whole.vector), whole.beyond
-    for writer, counter in dots:
-        vector[writer] = min(vector.get(writer, 0), counter - 1)
-        beyond = frozenset(x for x in beyond if x.writer != writer or x.counter < counter)
-    return clock(vector, beyond)
-
-
 def join(a: Clock, b: Clock) -> Clock:
     if a.vector == b.vector and a.beyond == b.beyond:
         return a

@@ -4,24 +4,20 @@ A put that is retried at a second replica can get two versions with the same put
 overwrites one of them, a marker in the key's clock records this, and reads hide the other. See the
 rule one-event in docs/internals/invariants.md.
 
-A merge hides a put only if it is sure that a successor of that put stays visible. It is sure in two
-cases, and otherwise shows the duplicates:
-
-- No hidden version can have replaced what one side of the merge showed. That holds for a hidden
-  version that this side has already seen, or that its node minted before the side's own version.
-- Only one put is hidden, and it cannot have replaced its successor (taking_effect.py).
+Each put replaces only puts that are earlier by a fixed order, so whatever has replaced a hidden put
+has a successor that stays visible. Before release 0.12 that did not hold for puts without a
+context, which could replace each other in a circle. A merge hides such a stored put only if it is
+sure of a successor, and otherwise shows the duplicates (`with_doubtful_shown`).
 """
 
 # There are three kinds of mark:
 #
-#     seen        The put may have been minted more than once. It also says if the put has a
-#                 context, and what has become of one that has none (`Seen`).
+#     seen        The put may have been minted more than once.
 #     replaced    One of the put's versions was overwritten, so reads hide the others.
 #     shown       Cancels "replaced", where puts may each have overwritten a version of another.
 #
-# Hidden versions may thus be needed again, so they stay in the state until a write that has seen
-# them overwrites them. Those of a put with a context are not, so their writer drops them. Once all
-# copies of a key are equal, none is needed again, and the nodes keep only the values' hashes.
+# A hidden version stays in the state until a write that has seen its put overwrites it. Once all
+# copies of a key are equal, the nodes keep only the hashes of the hidden values.
 
 from collections.abc import Collection, Iterable
 from enum import IntEnum
@@ -38,7 +34,6 @@ from dynamo_ray.core.versions.version import (
     decode_clock,
     encode,
     encode_clock,
-    had_context,
     hide_expired,
     hide_puts,
     put_ids_of,
@@ -58,9 +53,6 @@ TIME_BYTES = 6
 # tombstones/collector.py removes no marks while a node is down, and none from a shared value in
 # use.
 MAX_IDLE_MARKS = 64
-# Of those, this many places are reserved for a reader's marks of resent puts. Such a put's first
-# attempt may still be on its way, and without the mark it would replace the reader's write.
-RESERVED_MARKS = 32
 _PUT_ID = slice(NODE_BYTES, NODE_BYTES + 16)
 _ENDING_BYTES = WRITER_BYTES - _PUT_ID.stop
 _REPLACED = b"\xff" * _ENDING_BYTES
@@ -70,7 +62,7 @@ _TIMES = range(1_600_000_000_000, 4_000_000_000_000)
 
 
 class Seen(IntEnum):
-    """The kinds of "seen" mark. Releases before 0.11 treat the last three like the first."""
+    """The kinds of "seen" mark. Only WITH_CONTEXT is written; stored keys may have the others."""
 
     WITHOUT_CONTEXT = 0
     WITH_CONTEXT = 1
@@ -83,7 +75,7 @@ class Seen(IntEnum):
         return bytes([self]) * _ENDING_BYTES
 
 
-def mark_of(put_id: bytes, stored_id: bytes, kind: int = Seen.WITHOUT_CONTEXT) -> Dot:
+def mark_of(put_id: bytes, stored_id: bytes) -> Dot:
     """Return a marker that says that a retry may have stored a put twice.
 
     The marker has the form of a vector clock entry, so that it can be kept in the key's clock:
@@ -91,16 +83,7 @@ def mark_of(put_id: bytes, stored_id: bytes, kind: int = Seen.WITHOUT_CONTEXT) -
     - In place of a counter, it holds the timestamp from `put_id`, the id that the client sent.
     """
     time_ms = int.from_bytes(put_id[:TIME_BYTES], "big")
-    return Dot(MARK + stored_id + Seen(kind).ending, time_ms if time_ms in _TIMES else 1)
-
-
-def read_mark(version: Version, is_resent: bool) -> Dot:
-    """Return a reader's marker of a put. Its date is odd if the put was resent."""
-    return Dot(MARK + version.put_id + Seen.READ.ending, max(1, version.wall_ms | is_resent))
-
-
-def replaced_mark(stored_id: bytes, time_ms: int) -> Dot:
-    return Dot(MARK + stored_id + _REPLACED, max(1, time_ms))
+    return Dot(MARK + stored_id + Seen.WITH_CONTEXT.ending, time_ms if time_ms in _TIMES else 1)
 
 
 def is_mark(writer: bytes) -> bool:
@@ -145,13 +128,6 @@ def puts_seen(kind: Seen, clock: Clock) -> set[bytes]:
     return _puts_with(kind.ending, clock)
 
 
-def may_have_lost_marks(state: State) -> bool:
-    """Return whether a state has so many markers that older ones may have been dropped."""
-    held = {version.put_id for version in state.versions}
-    idle = [one for one in state.clock.vector if is_mark(one) and one[_PUT_ID] not in held]
-    return len(idle) >= MAX_IDLE_MARKS
-
-
 def shown_puts(clock: Clock) -> set[bytes]:
     """Return the ids of the retried puts that reads must not hide as duplicates.
 
@@ -172,16 +148,6 @@ def with_replaced(state: bytes, puts: Collection[bytes]) -> bytes:
             writer = MARK + version.put_id + _REPLACED
             vector[writer] = max(1, version.wall_ms, vector.get(writer, 0))
     return encode(State(Clock(vector, before.clock.beyond), before.versions))
-
-
-def with_replaced_shown(state: bytes, puts: Collection[bytes]) -> bytes:
-    """Return `state` with markers that call `puts` replaced, but hide no further version."""
-    if not puts:
-        return state
-    new = set(puts).intersection(put_ids_of(state)) - replaced_puts(decode(clock_of(state)).clock)
-    marked = decode(with_replaced(state, new))
-    vector = {**marked.clock.vector, **_shown_marks(new, marked.clock)}
-    return encode(State(Clock(vector, marked.clock.beyond), marked.versions))
 
 
 def hidden_puts(state: State) -> set[bytes]:
@@ -229,11 +195,11 @@ def with_doubtful_shown(merged: bytes, sides: Iterable[bytes]) -> bytes:
         return merged
     state = decode(merged)
     hidden = hidden_puts(state) - puts_seen(Seen.WITH_CONTEXT, state.clock)
-    sparing = puts_seen(Seen.SPARING, state.clock)
+    sparing = puts_seen(Seen.SPARING, state.clock)  # their versions with odd dates replaced nothing
     doubtful = [
         version
         for version in state.versions
-        if version.put_id in hidden and not (version.put_id in sparing and had_context(version))
+        if version.put_id in hidden and not (version.put_id in sparing and version.wall_ms % 2)
     ]
     puts = {version.put_id for version in doubtful}
     if not puts or cannot_close_circle(puts, state.clock):
@@ -322,7 +288,7 @@ def normalize_marks(state: bytes) -> bytes:
     """Return a key's merged `state` with its deduplication markers cleaned up.
 
     A marker is a dummy vector clock entry that holds the id of a retried put. Of the markers whose
-    put is no longer stored, MAX_IDLE_MARKS are kept: those with a reserved place, and the newest.
+    put is no longer stored, the newest MAX_IDLE_MARKS are kept.
 
     Markers can make reads hide a version. If they would hide every version, they are overridden,
     so that the key does not appear empty.
@@ -335,9 +301,7 @@ def normalize_marks(state: bytes) -> bytes:
     idle = [one for one in vector if is_mark(one) and one[_PUT_ID] not in held]
     if (excess := len(idle) - MAX_IDLE_MARKS) > 0:
         idle.sort(key=lambda one: (vector[one], one))
-        of_resent = [one for one in idle if one.endswith(Seen.READ.ending) and vector[one] % 2]
-        reserved = set(of_resent[-RESERVED_MARKS:])
-        for one in [one for one in idle if one not in reserved][:excess]:
+        for one in idle[:excess]:
             del vector[one]
     if vector == before.clock.vector:
         return state

@@ -1,9 +1,9 @@
 """Minting: how a put or delete creates a new version and replaces older ones (Dynamo §4.5).
 
-A put with a context replaces exactly the versions that the client read. A put without a context
-replaces whatever the minting node holds. A put with the empty context (`CONCURRENT`) replaces
-no value and adds a sibling. A delete with it replaces the tombstones that the node holds, which no
-reader can see. They would otherwise pile up (client/rewriting.py).
+A put replaces exactly the versions that its context covers. If the caller gives none, the client
+reads one first (tickets.py). A put with the empty context (`CONCURRENT`) replaces no value and adds
+a sibling. A delete with it replaces the tombstones that the node holds, which no reader can see.
+They would otherwise pile up (client/rewriting.py).
 
 Each put produces a delta: a small state with the new version and a clock that consists of the put's
 context plus the new dot. Every owner merges the delta into the key's state. The client gets the
@@ -15,18 +15,17 @@ Source: Almeida, Shoker, Baquero, "Delta state replicated data types" (2018).
 from hashlib import blake2b
 from typing import NamedTuple
 
-from dynamo_ray.core.versions.clock import EMPTY, Clock, Dot, clock
+from dynamo_ray.core.versions.clock import Clock, Dot, clock
 from dynamo_ray.core.versions.duplicate_puts import is_mark, with_mark
 from dynamo_ray.core.versions.merge import merge_into, replaced
 from dynamo_ray.core.versions.state_editing import RemovedVersion
 from dynamo_ray.core.versions.version import (
     EMPTY_CLOCK,
+    HEAD,
     SIMPLE_COUNTER,
-    SIMPLE_EVENT,
     SIMPLE_HEAD,
     SIMPLE_WRITER,
     VERSION,
-    WRITER_AT,
     Kind,
     State,
     Version,
@@ -36,11 +35,11 @@ from dynamo_ray.core.versions.version import (
     encode,
     encode_clock,
     is_simple,
-    siblings,
 )
 
 PUT_ID_BYTES = 16
 CONCURRENT = EMPTY_CLOCK
+MAX_EXTRA_DOTS = 32  # of a context, beyond which `shortened` drops them
 
 
 class VersionBody(NamedTuple):
@@ -57,42 +56,39 @@ class MintResult(NamedTuple):
     state: bytes  # the key's new state at the minter
     delta: bytes  # what the other owners merge
     gone: list[RemovedVersion]  # the versions that the put has replaced at the minter
+    short_context: bytes = b""
 
     @property
     def context(self) -> bytes:
-        return clock_of(self.delta)
+        return self.short_context or clock_of(self.delta)
 
 
-def operation_id(
-    put_id: bytes, kind: int, payload: bytes, context: bytes | None, ttl_ms: int
-) -> bytes:
-    """Return the id by which nodes recognise a retried put: a hash of all the arguments.
+def stored_put_id(put_id: bytes, value: bytes | None, context: bytes, ttl_ms: int) -> bytes:
+    """Return the id by which nodes recognise a retried put, or a delete if `value` is None.
 
-    A different operation that reuses the client's `put_id` is thus not mistaken for a retry.
+    That is the ticket after the client's `put_id`, or else a hash of all the arguments. A different
+    operation that reuses the client's id is thus not mistaken for a retry.
     """
-    header = b"%b%d.%d.%d." % (put_id, kind, ttl_ms, -1 if context is None else len(context))
-    return blake2b(header + (context or b"") + payload, digest_size=PUT_ID_BYTES).digest()
-
-
-def stored_put_id(put_id: bytes, value: bytes | None, context: bytes | None, ttl_ms: int) -> bytes:
-    """Return the `operation_id` of a put, or of a delete if `value` is None."""
+    if ticket := put_id[PUT_ID_BYTES:]:
+        return ticket
     kind = Kind.TOMBSTONE if value is None else Kind.VALUE
-    return operation_id(put_id, kind, value or b"", context, ttl_ms)
+    header = b"%b%d.%d.%d." % (put_id, kind, ttl_ms, len(context))
+    return blake2b(header + context + (value or b""), digest_size=PUT_ID_BYTES).digest()
 
 
-def mint(state: bytes | None, dot: Dot, context: bytes | None, body: VersionBody) -> MintResult:
+def mint(state: bytes | None, dot: Dot, context: bytes, body: VersionBody) -> MintResult:
     """Add a version with `dot` and `body` to a key's `state` (None for a new key).
 
-    The version replaces the versions that the encoded clock `context` covers, or all versions if
-    `context` is None. Raises MalformedStateError if `state` or `context` is malformed.
+    The version replaces the versions that the encoded clock `context` covers. Raises
+    MalformedStateError if `state` or `context` is malformed.
     """
-    if state is None and context is None:
+    if state is None and context == EMPTY_CLOCK and dot.counter == 1:
         return _mint_simple(dot, body, [])
     if (
         state is not None
         and is_simple(state)
         and state[SIMPLE_WRITER] == dot.writer
-        and (context is None or context[WRITER_AT:] == state[SIMPLE_EVENT])
+        and context == clock_of(state)
     ):
         # The usual overwrite: a writer replaces its own version, and the key has no other.
         return _mint_simple(dot, body, replaced(state, None))
@@ -108,9 +104,7 @@ def _mint_simple(dot: Dot, body: VersionBody, gone: list[RemovedVersion]) -> Min
     return MintResult(state, state, gone)
 
 
-def _mint_by_merge(
-    state: bytes | None, dot: Dot, context: bytes | None, body: VersionBody
-) -> MintResult:
+def _mint_by_merge(state: bytes | None, dot: Dot, context: bytes, body: VersionBody) -> MintResult:
     covered = _clock_to_replace(state, context, body.kind)
     delta = encode(State(covered.with_dot(dot), (Version(dot, *body),)))
     if state is None:
@@ -119,32 +113,33 @@ def _mint_by_merge(
     return MintResult(after, delta, gone)
 
 
-def _clock_to_replace(state: bytes | None, context: bytes | None, kind: int) -> Clock:
+def _clock_to_replace(state: bytes | None, context: bytes, kind: int) -> Clock:
     """Return a clock that covers the versions that a write replaces (rule put-modes)."""
-    if context is None:
-        return EMPTY if state is None else decode(clock_of(state)).clock
     if context == CONCURRENT and kind == Kind.TOMBSTONE and state is not None:
         versions = decode(state).versions
         return clock({}, (version.dot for version in versions if version.kind == Kind.TOMBSTONE))
     return decode_clock(context)
 
 
-def retry_context(state: bytes | None, dot: Dot, context: bytes | None) -> bytes:
-    """Return the causal context to reply with when a client retries an already applied put.
-
-    `dot` is the id of the version that the put created, `context` is the context that the client
-    sent, if any, and `state` is the key's current state.
-    """
-    # If the put had no context, the versions that it replaced may no longer be known. Returning
-    # only the dot is safe then, because a smaller context can only make the next put replace fewer
-    # versions (rule known-outcomes).
-    used = EMPTY if context is None else decode_clock(context)
-    if state is not None and context is None:
-        if siblings(state) == 1 and decode(state).versions[0].dot == dot:
-            return clock_of(state)
+def retry_context(dot: Dot, context: bytes) -> bytes:
+    """Return the context for the client of a retried put, which has been minted with `dot`."""
     if is_mark(dot.writer):
-        return with_mark(encode_clock(used), dot)
-    return encode_clock(used.with_dot(dot))
+        return with_mark(context, dot)
+    return encode_clock(decode_clock(context).with_dot(dot))
+
+
+def is_long(context: bytes) -> bool:
+    return bool(HEAD.unpack_from(context)[2] > MAX_EXTRA_DOTS)
+
+
+def shortened(minted: MintResult, dot: Dot) -> MintResult:
+    """Return a put's result with the key's whole state for the owners, and a short context.
+
+    Once another program's version has left a gap in it, a chain of puts would list each of its dots
+    singly. Those dots are replaced, and the owners that store the whole state know that for good.
+    """
+    context = Clock(decode_clock(minted.context).vector).with_dot(dot)
+    return minted._replace(delta=minted.state, short_context=encode_clock(context))
 
 
 def own_dot(state: bytes | None, node_and_incarnation: bytes) -> Dot | None:

@@ -73,7 +73,7 @@ def is_droppable(state: bytes, expired_ms: int) -> bool:
 
 
 def lifetime_of_write(
-    held: bytes | None, context: bytes | None, value: bytes | None, ttl_ms: int, now_ms: int
+    held: bytes | None, context: bytes, value: bytes | None, ttl_ms: int, now_ms: int
 ) -> Lifetime:
     """Return the lifetime of the version that a put creates, or a delete if `value` is None.
 
@@ -89,18 +89,16 @@ def lifetime_of_write(
     return Lifetime(expiry_ms, replaced_ms is not None and replaced_ms <= expiry_ms)
 
 
-def replaced_expiry_ms(held: bytes | None, context: bytes | None) -> int | None:
+def replaced_expiry_ms(held: bytes | None, context: bytes) -> int | None:
     """Return a time by which all that a put replaces expires, or None if the node cannot tell.
 
     Raises MalformedStateError if the context is invalid.
     """
     if held is None:
-        return 0 if context in (None, EMPTY_CLOCK) else None
+        return 0 if context == EMPTY_CLOCK else None
     expiry_ms = last_expiry_ms(held)
     return expiry_ms if expiry_ms and _covers(clock_of(held), context) else None
 
 
-def _covers(clock: bytes, context: bytes | None) -> bool:
-    return (
-        context is None or context == clock or decode(clock).clock.includes(decode_clock(context))
-    )
+def _covers(clock: bytes, context: bytes) -> bool:
+    return context == clock or decode(clock).clock.includes(decode_clock(context))

@@ -92,8 +92,8 @@ class Version(NamedTuple):
     """A version of a key: a value, a tombstone, or a placeholder for an expired value.
 
     A placeholder's `payload` is the hash of the value, so that replicas can still be compared.
-    `wall_ms` is the wall time at the writing node, as `date_of_write` rounds it; merges choose no
-    version by it. `expiry_ms` is the absolute expiry time, or 0 for never. `put_id` identifies the
+    `wall_ms` is the wall time at the writing node; merges choose no version by it.
+    `expiry_ms` is the absolute expiry time, or 0 for never. `put_id` identifies the
     put, so that retries can be recognised.
     A tombstone has an expiry if all that it replaced expires (versions/self_contained.py).
     """
@@ -278,18 +278,6 @@ def purged(version: Version) -> Version:
     if version.kind != Kind.VALUE:
         return version
     return version._replace(kind=int(Kind.PURGED), payload=value_hash(version.payload))
-
-
-def date_of_write(now_ms: int, has_context: bool) -> int:
-    """Return a new version's `wall_ms`, whose lowest bit says whether its put had a context."""
-    # Earlier releases preserve the bit, and could not read a flag. Siblings keep their order,
-    # because the put whose date is rounded down replaces the earlier ones.
-    return now_ms | 1 if has_context else now_ms & ~1
-
-
-def had_context(version: Version) -> bool:
-    """Return whether a version's put had a context. Before release 0.11, the result is random."""
-    return bool(version.wall_ms & 1)
 
 
 def is_expired(version: Version, now_ms: int) -> bool:

@@ -21,24 +21,10 @@ enum { MAX_EXACT_BYTES = 1 << 16 }; /* a longer exact write needs the slow path'
 /* The row of an exact write: the fields of ExactWrite, its id, and ClientExact.settled_ms. */
 enum { ROW_KEY, ROW_VALUE, ROW_KIND, ROW_CONDITION, ROW_TTL, ROW_ID, ROW_SETTLED, EXACT_ROW_SIZE };
 
-enum { ROW_CONTEXT = 2 }; /* of a put, whose key and value are as above */
-
 static double size_of(const Operation *operation) {
     PyObject *row = operation->row;
     PyObject *value = PyTuple_GET_SIZE(row) > 1 ? PyTuple_GET_ITEM(row, ROW_VALUE) : Py_None;
     return KEY_COST + (value == Py_None ? 0 : (double)PyBytes_GET_SIZE(value));
-}
-
-/* Return the window of a put without a context, as Call._window_s does, and otherwise 0. */
-static double window_s(const Sender *sender, const Operation *operation) {
-    if (operation->kind != CLIENT_PUT || PyTuple_GET_ITEM(operation->row, ROW_CONTEXT) != Py_None)
-        return 0;
-    double size = size_of(operation), in_flight = (double)sender->waiting * KEY_COST;
-    double usual_s = size > LARGE_REQUEST_BYTES ? sender->large_window_s : sender->window_s;
-    usual_s += (size + in_flight) * LATE_S_PER_BYTE;
-    double left_s = (double)operation->timeout_ms / 1000;
-    bool is_short = !operation->has_default_timeout && LAPSE_COST * usual_s > left_s;
-    return fmin(is_short ? INFINITY : usual_s, left_s + ROUNDING_S);
 }
 
 /* Return how long an operation waits for its reply before a ping, as Attempt._ping does. */
@@ -58,7 +44,6 @@ void track_request(Sender *sender, const Operation *operation, PyObject *waiter,
                                                         Py_NewRef(operation->options),
                                                         now,
                                                         now + ping_after_s(sender, operation),
-                                                        operation->window_s,
                                                         NULL};
 }
 
@@ -117,11 +102,10 @@ bool encode_request(Sender *sender, Operation *operation, uint64_t call, uint64_
     uint64_t kind = operation->kind == OPERATE ? CLIENT_EXACT : operation->kind;
     bool is_put = kind == CLIENT_PUT, is_exact = kind == CLIENT_EXACT;
     operation->call = call;
-    operation->window_s = window_s(sender, operation);
     clear_buffer(out);
-    size_t fields = operation->window_s ? 12 : is_put ? 10 : is_exact ? 11 : 6;
+    size_t fields = is_put ? 10 : is_exact ? 11 : 6;
     size_t start = begin_frame(out, fields, call, kind);
-    put_uint(out, clock_ms + operation->timeout_ms);
+    put_uint(out, clock_ms + (uint64_t)fmin((double)operation->timeout_ms, sender->life_s * 1000));
     for (Py_ssize_t i = 0; i < (is_put ? 4 : 1); i++)
         put_single(out, PyTuple_GET_ITEM(operation->row, i));
     if (is_put) {
@@ -136,10 +120,6 @@ bool encode_request(Sender *sender, Operation *operation, uint64_t call, uint64_
         put_uint(out, operation->quorum);
         put_bool(out, operation->is_strict);
     }
-    if (operation->window_s) {
-        put_bool(out, false); /* it is no retry */
-        put_uint(out, clock_ms + (uint64_t)(operation->window_s * 1000));
-    }
     return end_frame(out, start) || PyErr_NoMemory() != NULL;
 }
 
@@ -149,14 +129,17 @@ static bool send_request(Sender *sender, uint64_t call) {
     return send_calls(sender->connection, method, buffer_bytes(&sender->out), call);
 }
 
-/* Return whether `row` is a put (see rows.put_row) or a 1-tuple with the key of a get. */
+/* Return whether `row` is a put (see rows.put_row) with a context, a 1-tuple with the key
+ * of a get, or (key, None) for the read of a clock. */
 static bool is_row(PyObject *row) {
     if (!PyTuple_CheckExact(row)) return false;
     Py_ssize_t count = PyTuple_GET_SIZE(row);
+    if (count == 2)
+        return PyBytes_CheckExact(PyTuple_GET_ITEM(row, 0)) && PyTuple_GET_ITEM(row, 1) == Py_None;
     if (count != 1 && count != 5) return false;
     for (Py_ssize_t i = 0; i < (count == 1 ? 1 : 4); i++) {
         PyObject *item = PyTuple_GET_ITEM(row, i);
-        if (!PyBytes_CheckExact(item) && (item != Py_None || i == 0 || i == 3)) return false;
+        if (!PyBytes_CheckExact(item) && (item != Py_None || i != ROW_VALUE)) return false;
     }
     return count == 1 || PyLong_CheckExact(PyTuple_GET_ITEM(row, 4));
 }
@@ -184,7 +167,8 @@ static bool is_exact_write_row(PyObject *row) {
 /* Return `Operation.kind` for a row, or 0 if the row needs the slow path. */
 static uint64_t kind_of(PyObject *row, bool is_exact) {
     if (!is_row(row)) return is_exact && is_exact_write_row(row) ? OPERATE : 0;
-    if (PyTuple_GET_SIZE(row) > 1) return is_exact ? 0 : CLIENT_PUT;
+    if (PyTuple_GET_SIZE(row) > 1)
+        return is_exact ? 0 : PyTuple_GET_SIZE(row) == 2 ? CLIENT_CLOCKS : CLIENT_PUT;
     return is_exact ? CLIENT_EXACT : CLIENT_GET;
 }
 
@@ -219,8 +203,7 @@ int read_operation(const Sender *sender, PyObject *row, PyObject *options, bool 
                              .options = options,
                              .kind = kind,
                              .timeout_ms = (uint64_t)(fmax(timeout_s, MIN_TIMEOUT_S) * 1000 + 0.5),
-                             .is_strict = PyTuple_GET_ITEM(request, 1) == Py_True,
-                             .has_default_timeout = is_default};
+                             .is_strict = PyTuple_GET_ITEM(request, 1) == Py_True};
     operation->quorum = (uint32_t)PyLong_AsUnsignedLong(PyTuple_GET_ITEM(request, 0));
     if (kind == CLIENT_PUT && !PyErr_Occurred())
         operation->ttl_ms = PyLong_AsUnsignedLongLong(PyTuple_GET_ITEM(row, 4));
@@ -301,7 +284,7 @@ static PyObject *decode_exact(Reader *reader, const SentRequest *request) {
 /* Return the context of a successful put in a tuple, which says that it is degraded. */
 static PyObject *decode_degraded(Reader *reader) {
     Slice context = read_single(reader);
-    for (int i = 0; i < 3; i++) /* failures, unfinished puts and ages */
+    for (int i = 0; i < 2; i++) /* failures and ages */
         if (read_array(reader) != 0) return NULL;
     if (read_array(reader) != 1 || read_uint(reader) != 0) return NULL;
     if (reader->failed || reader->ptr != reader->end || context.ptr == NULL) return NULL;
@@ -314,7 +297,7 @@ static PyObject *decode_result(Reader reader, size_t fields, const SentRequest *
     if (request->kind == CLIENT_EXACT || request->kind == OPERATE)
         return fields == 8 && kind == EXACT_DONE ? decode_exact(&reader, request) : NULL;
     bool is_put = request->kind == CLIENT_PUT;
-    if (is_put && fields == 7 && kind == PUT_DONE && sender->takes_degraded_puts)
+    if (is_put && fields == 6 && kind == PUT_DONE && sender->takes_degraded_puts)
         return decode_degraded(&reader);
     if (fields != (is_put ? 4 : 6) || kind != (is_put ? PUT_DONE : GET_DONE)) return NULL;
     Slice first = read_single(&reader), mac = is_put ? first : read_single(&reader);
@@ -408,13 +391,13 @@ static PyObject *sender_end(Sender *sender, PyObject *Py_UNUSED(connection)) {
 /* ---- falling back to the slow path */
 
 /* detach(): stop tracking the oldest operation, so that the slow path can take it over. Returns
- * (message kind, row, options, waiter, call id, send time, window), or None if there is none. */
+ * (message kind, row, options, waiter, call id, send time), or None if there is none. */
 static PyObject *sender_detach(Sender *sender, PyObject *Py_UNUSED(unused)) {
     if (sender->waiting == 0) Py_RETURN_NONE;
     const SentRequest *oldest = &sender->requests[0];
     PyObject *request =
-        Py_BuildValue("iOOOKdd", (int)oldest->kind, oldest->row, oldest->options, oldest->waiter,
-                      (unsigned long long)oldest->call, oldest->sent_at, oldest->window_s);
+        Py_BuildValue("iOOOKd", (int)oldest->kind, oldest->row, oldest->options, oldest->waiter,
+                      (unsigned long long)oldest->call, oldest->sent_at);
     if (request != NULL) clear_request(sender, 0);
     return request;
 }
@@ -438,7 +421,7 @@ static PyObject *sender_new(PyTypeObject *type, PyObject *args, PyObject *kwargs
     Sender *sender = (Sender *)PyType_GenericNew(type, args, kwargs);
     if (sender == NULL) return NULL;
     sender->callers.wake[0] = sender->callers.wake[1] = -1;
-    sender->late_s = INFINITY;
+    sender->late_s = sender->life_s = INFINITY;
     sender->max_bytes = PY_SSIZE_T_MAX;
     return (PyObject *)sender;
 }
@@ -520,9 +503,8 @@ static PyMemberDef sender_members[] = {
      "True between `borrow` and `give_back`."},
     {"late_s", T_DOUBLE, offsetof(Sender, late_s), 0,
      "How long an operation waits for a reply before a ping, apart from its size and time-out."},
-    {"window_s", T_DOUBLE, offsetof(Sender, window_s), 0,
-     "The window of a small put without a context, apart from its size."},
-    {"large_window_s", T_DOUBLE, offsetof(Sender, large_window_s), 0, "The same for a large put."},
+    {"life_s", T_DOUBLE, offsetof(Sender, life_s), 0,
+     "The longest time for which a request stays valid, whatever its time-out."},
     {"contended_at", T_DOUBLE, offsetof(Sender, contended_at), READONLY,
      "When too many threads last wanted to write exact keys at the same time."},
     {"is_open", T_BOOL, offsetof(Sender, is_open), 0, "False if it must accept no operation."},

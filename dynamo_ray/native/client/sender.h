@@ -14,10 +14,9 @@ typedef struct {
     PyObject *row, *options;
     uint64_t kind; /* of the message, but OPERATE for a write of an exact key */
     uint64_t ttl_ms, timeout_ms;
-    uint64_t call;   /* set by `encode_request` */
-    double window_s; /* likewise; 0 for none */
+    uint64_t call; /* set by `encode_request` */
     uint32_t quorum;
-    bool is_strict, has_default_timeout;
+    bool is_strict;
 } Operation;
 
 /* An operation in flight. */
@@ -26,8 +25,7 @@ typedef struct {
     PyObject *waiter; /* a future, or the object that a blocking caller passed */
     PyObject *row, *options;
     double sent_at, late_at; /* at `late_at`, a ping is due and the slow path takes over */
-    double window_s;
-    Caller *caller; /* the thread that waits for it inside `call`, or NULL */
+    Caller *caller;          /* the thread that waits for it inside `call`, or NULL */
 } SentRequest;
 
 /* With more operations in flight on one connection, the slow path's batches are cheaper. */
@@ -41,7 +39,7 @@ typedef struct {
     PyObject *on_first, *on_fallback; /* callbacks for the first use and for an unusual reply */
     double default_s;                 /* the time-out that is sent in place of a DefaultTimeout */
     double late_s;                    /* Coordinators.ping_after_s, without a request's size */
-    double window_s, large_window_s;  /* Coordinators.window_s of a small and of a large put */
+    double life_s;                    /* `times.timeout_max_s` */
     Py_ssize_t max_bytes;             /* operations with more bytes take the slow path */
     char is_open;                     /* false while operations must take the slow path */
     char is_pipelined;                /* true if several operations may be in flight */

@@ -5,6 +5,11 @@ static const uint8_t *mac_of(const Coordinator *coord, size_t row) {
     return coord->macs.ptr + row * TOKEN_HEAD_SIZE;
 }
 
+/* Return what a GetDone has in place of a row's state. */
+static Slice state_column(const Pending *req, const Row *row) {
+    return reads_clocks(req) ? row->put_id : row->value;
+}
+
 /* Return the whole context (MAC and clock) as bytes if `is_whole`, otherwise only the MAC. */
 static PyObject *token_object(const uint8_t *mac, const Slice *state, bool is_whole) {
     if (!is_whole) return to_bytes((Slice){mac, TOKEN_HEAD_SIZE});
@@ -24,12 +29,11 @@ static PyObject *put_done_fields(const Coordinator *coord, const Pending *req, P
     for (size_t i = 0; rows != NULL && i < req->count; i++)
         if (is_degraded_row(coord, req, i) && !append_new(rows, PyLong_FromSize_t(i)))
             Py_CLEAR(rows);
-    return rows == NULL ? NULL : Py_BuildValue("O()()()N", contexts, rows);
+    return rows == NULL ? NULL : Py_BuildValue("O()()N", contexts, rows);
 }
 
 /* Write the optional fields of a PutDone that has degraded rows. */
 static void put_degraded(Buffer *out, const Coordinator *coord, const Pending *req) {
-    put_array(out, 0); /* none is unfinished */
     put_array(out, 0); /* no ages */
     put_array(out, req->degraded);
     for (size_t i = 0; i < req->count; i++)
@@ -43,9 +47,10 @@ static PyObject *answer_columns(Coordinator *coord, const Pending *req) {
     PyObject *macs = PyList_New((Py_ssize_t)req->count), *columns = NULL;
     bool ok = states != NULL && macs != NULL && sign_rows(coord, req);
     for (size_t i = 0; ok && i < req->count; i++) {
-        const Slice *state = &req->rows[i].value;
-        set_or_clear(&macs, i, token_object(mac_of(coord, i), state, is_put(req)));
-        if (macs != NULL && !is_put(req)) set_or_clear(&states, i, bytes_or_none(*state));
+        Slice state = answered_state(req, &req->rows[i]);
+        set_or_clear(&macs, i, token_object(mac_of(coord, i), &state, req->kind != CLIENT_GET));
+        if (macs != NULL && !is_put(req))
+            set_or_clear(&states, i, bytes_or_none(state_column(req, &req->rows[i])));
         ok = states != NULL && macs != NULL;
     }
     if (ok)
@@ -60,24 +65,25 @@ bool encode_answer(Coordinator *coord, const Pending *req) {
     clear_buffer(out);
     if (is_exact(req)) return encode_exact_answer(out, req);
     if (!sign_rows(coord, req)) return false;
-    size_t fields = req->degraded ? 7 : is_put(req) ? 4 : 6;
+    size_t fields = req->degraded ? 6 : is_put(req) ? 4 : 6;
     size_t start = begin_frame(out, fields, req->call, is_put(req) ? PUT_DONE : GET_DONE);
     if (!is_put(req)) {
         put_array(out, req->count);
-        for (size_t i = 0; i < req->count; i++)
-            put_bytes(out, req->rows[i].value.ptr, req->rows[i].value.size);
+        for (const Row *row = req->rows; row < req->rows + req->count; row++)
+            put_bytes(out, state_column(req, row).ptr, state_column(req, row).size);
     }
     put_array(out, req->count);
     for (size_t i = 0; i < req->count; i++) {
-        if (!is_put(req)) {
+        if (req->kind == CLIENT_GET) {
             put_bytes(out, mac_of(coord, i), TOKEN_HEAD_SIZE);
             continue;
         }
-        size_t size = token_size(req->rows[i].value);
+        Slice state = answered_state(req, &req->rows[i]);
+        size_t size = token_size(state);
         put_bytes_head(out, size);
         uint8_t *pos = reserve(out, size);
         if (pos == NULL) break;
-        write_token(pos, mac_of(coord, i), req->rows[i].value);
+        write_token(pos, mac_of(coord, i), state);
         out->size += size;
     }
     if (!is_put(req)) put_bool(out, false); /* no stand-in was involved */
@@ -138,8 +144,7 @@ static bool deliver(Coordinator *coord, Pending *req) {
 
 bool answer(Coordinator *coord, Pending *req) {
     if (--req->open) return true;
-    bool is_ready =
-        req->kind != CLIENT_GET || (hide_expired(coord, req) == 1 && mark_puts(coord, req) == 1);
+    bool is_ready = req->kind != CLIENT_GET || hide_expired(coord, req) == 1;
     if (!is_ready || !deliver(coord, req)) {
         req->open++;
         return false;
@@ -148,6 +153,7 @@ bool answer(Coordinator *coord, Pending *req) {
     req->answered_at = coord->now;
     coord->unanswered--;
     coord->load -= !is_exact(req);
+    if (reads_clocks(req)) return true; /* its put is counted */
     count_answer(coord, req);
     note_activity(coord, req);
     return true;

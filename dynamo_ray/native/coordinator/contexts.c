@@ -35,7 +35,7 @@ bool sign_rows(Coordinator *coord, const Pending *req) {
         for (size_t i = 0; i < count; i++) {
             const Row *row = &req->rows[first + i];
             Slice head = {scratch[i].clock_head, CLOCK_AT};
-            Slice rest = split_clock(scratch[i].clock_head, row->value);
+            Slice rest = split_clock(scratch[i].clock_head, answered_state(req, row));
             messages[i] = signed_message(&scratch[i], row->key, head, rest);
         }
         blake2b_16_each(digests, &coord->mac_key, messages, count);
@@ -47,7 +47,9 @@ bool sign_rows(Coordinator *coord, const Pending *req) {
     return mac != NULL;
 }
 
-size_t token_size(Slice state) { return TOKEN_HEAD_SIZE + clock_end(state.ptr, state.size); }
+size_t token_size(Slice state) {
+    return TOKEN_HEAD_SIZE + (state.ptr != NULL ? clock_end(state.ptr, state.size) : CLOCK_AT);
+}
 
 void write_token(uint8_t *token, const uint8_t *mac, Slice state) {
     memcpy(token, mac, TOKEN_HEAD_SIZE);
@@ -58,7 +60,6 @@ void write_token(uint8_t *token, const uint8_t *mac, Slice state) {
 /* ---- verifying */
 
 Slice clock_in(Slice token) {
-    if (token.ptr == NULL) return token;
     if (token.size == 0) return (Slice){EMPTY_CLOCK, CLOCK_AT}; /* CONCURRENT */
     return (Slice){token.ptr + TOKEN_HEAD_SIZE, token.size - TOKEN_HEAD_SIZE};
 }

@@ -27,11 +27,11 @@ typedef struct {
 typedef struct {
     PyObject *connection;   /* NULL while disconnected */
     InlineConnection *conn; /* NULL if inline serving cannot use the connection */
+    uint8_t node[NODE_ID_SIZE];
     Buffer out;
     CallTable calls;
     unsigned long long last; /* id of the last call; valid while `is_open` */
-    long long clock_ms;      /* the node's current time, */
-    double clock_at;         /* which it had reached by this time of the coordinator */
+    long long clock_ms;      /* the node's current time */
     bool is_open;
     double distance_s, replied_at;
     int rank; /* see core/coordination/nearness.py */
@@ -56,7 +56,6 @@ typedef struct Pending Pending;
 typedef struct {
     Slice state;
     bool has_stale_copy; /* some reply differs from `state` */
-    bool was_differing;  /* that was so before the quorum */
 } MergedKey;
 
 /* One row of an ExactDone. */
@@ -86,14 +85,13 @@ struct Group {
     double held_at;   /* since when digests have waited for the nearest owner's values, or 0 */
     double drop_s; /* the time that the first owner has to begin the mint; 0 if there is no mint */
     bool has_digests, has_quorum;
-    bool overwrites;    /* as in Mint */
-    bool lacks_context; /* a put has no context, and the nodes report what it has left */
-    double replied_at;  /* the time of the last reply */
+    bool has_ttl;      /* as in Merge */
+    double replied_at; /* the time of the last reply */
     struct {
         uint64_t call;
         double replied_at;   /* 0 until the reply arrives */
         PyObject *reply;     /* the payload of a reply that may differ from the usual one */
-        size_t held_body_at; /* the offset in `reply` of states whose digests wait, or 0 */
+        size_t held_body_at; /* the offset in `reply` of clocks, or of digests that wait, or 0 */
     } messages[MAX_COPIES];  /* by the node's index in the route */
 };
 
@@ -106,9 +104,8 @@ struct Pending {
     uint64_t call;             /* the client's call id, or 0 if the request was not a frame */
     Slice payload;             /* the request's encoded payload, if it came as a frame */
     double start_time, deadline, answered_at;
-    double mint_by; /* the end of the window of its puts without a context, or infinity */
-    double size_s;  /* the time that is allowed for the size of its values */
-    uint64_t kind;  /* as in ClientRequest */
+    double size_s; /* the time that is allowed for the size of its values */
+    uint64_t kind; /* as in ClientRequest */
     struct {
         Slice kinds;
         uint64_t settled_ms, clock; /* the clock is the highest in the owners' replies */
@@ -153,11 +150,14 @@ typedef struct {
 enum { REQUEST_KINDS = 4 };
 enum { WRITE_KINDS = EXACT_RENEW + 1, WRITE_OUTCOMES = OUTCOME_NO_NUMBER + 1 };
 
+static inline bool reads_clocks(const Pending *req) { return req->kind == CLIENT_CLOCKS; }
+
+/* The reads of clocks share the latencies of gets, but are not counted among the keys. */
 static inline int kind_index(const Pending *req) {
-    return req->kind == CLIENT_GET     ? 0
-           : req->kind == CLIENT_PUT   ? 1
-           : req->kind == CLIENT_EXACT ? 2
-                                       : 3;
+    return req->kind == CLIENT_GET || reads_clocks(req) ? 0
+           : req->kind == CLIENT_PUT                    ? 1
+           : req->kind == CLIENT_EXACT                  ? 2
+                                                        : 3;
 }
 
 static inline bool is_put(const Pending *req) { return req->kind == CLIENT_PUT; }
@@ -175,6 +175,11 @@ static inline int key_kind(const Pending *req) { return is_exact(req) ? EXACT : 
 /* Return whether a request has too few healthy owners on this route, so that stand-ins count. */
 static inline bool is_degraded(const Pending *req, const Route *route) {
     return route->owners < req->quorum;
+}
+
+/* Return the state whose clock is a row's new context. If that is absent, the context is empty. */
+static inline Slice answered_state(const Pending *req, const Row *row) {
+    return is_put(req) && row->is_overtaken ? (Slice){NULL, 0} : row->value;
 }
 
 static inline Row *row_at(const Group *group, size_t index) {
@@ -233,8 +238,6 @@ typedef struct {
     double exact_margin_s;         /* see MARGIN_S in exact_requests.py */
     double overdue_after_s;        /* see Lateness.overdue_s, for ordinary keys */
     double time_offset_s;          /* see `cluster_time_ms` */
-    uint32_t unmarked_quorum;      /* see core/versions/taking_effect.py */
-    long long remember_ms;         /* `times.remember_s` */
     long long recent_ms;           /* see RECENT_MS in delayed_repair.py */
     unsigned int digest_above;     /* as in RoutingContext */
     int repairs_left;              /* see IMMEDIATE_REPAIRS in delayed_repair.py */
@@ -386,14 +389,18 @@ bool save_reply(Group *group, Slice payload);
 PyObject *coord_take(Coordinator *coord, PyObject *const *args, Py_ssize_t count);
 PyObject *coord_take_frames(Coordinator *coord, PyObject *const *args, Py_ssize_t count);
 
+/* ---- clocks.c */
+
+/* Keep an owner's reply to a read of clocks. Returns the same as `handle_reply`. */
+int on_clocks(Group *group, uint32_t owner, Reader *reader, Slice payload);
+
+/* Give a group's rows their clocks and tickets. Returns false if the slow path must continue. */
+bool take_clocks(const Coordinator *coord, Group *group);
+
 /* ---- gets.c: the functions that return an int return the same as `handle_reply` */
 
 /* Process an owner's Fetched. The reader is positioned after the message's kind. */
 int on_fetched(Coordinator *coord, Group *group, uint32_t owner, Reader *reader, Slice payload);
-
-/* Replace the rows' states by those that the client may see. */
-int hide_expired(const Coordinator *coord, Pending *req);
-int mark_puts(const Coordinator *coord, Pending *req);
 
 /* Return whether a group that has all its replies must repair a copy without delay. */
 bool needs_repair_now(Coordinator *coord, const Group *group);

@@ -89,7 +89,6 @@ static int on_other_reply(Coordinator *coord, Group *group, Reader *reader) {
         if (rc != 1) return rc;
         if (!group->has_quorum) {
             row_at(group, i)->value = key->state;
-            key->was_differing = true;
         } else if (key->state.ptr != before.ptr) { /* the answer has missed a write */
             int64_t missed_ms = age_ms(req, key->state);
             if (missed_ms == INT64_MAX) return 0;

@@ -4,6 +4,11 @@
  * server/coordinator/late_requests.py connects the two. */
 #include "coordinator/coordinator.h"
 
+/* Return whether a request is a write, or the read with which a put begins. */
+static bool is_timed(const Pending *req) {
+    return is_write(req) || (reads_clocks(req) && !req->is_answered);
+}
+
 uint32_t first_owner(const Coordinator *coord, const Route *route, int kind) {
     for (uint32_t i = 0; i < route->owners; i++)
         if (!coord->peers[route->nodes[i]].writes[kind].is_slow) return i;
@@ -12,7 +17,7 @@ uint32_t first_owner(const Coordinator *coord, const Route *route, int kind) {
 
 bool avoid_slow(Coordinator *coord, Pending *req) {
     req->slow = req->kind != CLIENT_EXACT ? Py_XNewRef(coord->hedging[key_kind(req)].slow) : NULL;
-    for (size_t g = 0; req->slow != NULL && is_write(req) && g < req->group_count; g++) {
+    for (size_t g = 0; req->slow != NULL && is_timed(req) && g < req->group_count; g++) {
         Group *group = &req->groups[g];
         uint32_t first = first_owner(coord, group->route, key_kind(req));
         if (first == 0) continue;
@@ -105,6 +110,9 @@ static double group_late_at(const Coordinator *coord, const Group *group) {
     for (uint32_t i = 0; is_disputed(group) && i < group->sent; i++)
         if (group->messages[i].replied_at == 0)
             at = fmin(at, group->replied_at + late_s(coord, group, i));
+    if (reads_clocks(req) && may_hedge(group) && !group->has_quorum &&
+        group->counted >= req->quorum)
+        return req->start_time + late_s(coord, group, 0); /* it waits only for the minter */
     if (!is_write(req) || group->replies || !may_hedge(group)) return at;
     at = req->start_time + late_s(coord, group, 0);
     if (is_put(req)) return at;
@@ -135,9 +143,10 @@ PyObject *coord_fall_back_to_hedge(Coordinator *coord, PyObject *args) {
     if (!PyArg_ParseTuple(args, "pdl", &kind, &now, &most)) return NULL;
     for (Pending *req = coord->open.first, *next; req != NULL; req = next) {
         next = req->next;
-        if (count >= most && req->kind != CLIENT_GET) continue; /* a get needs no budget */
+        bool needs_budget = req->kind != CLIENT_GET && !reads_clocks(req);
+        if (count >= most && needs_budget) continue;
         if (key_kind(req) != kind || late_at(coord, req) > now) continue;
-        if (req->kind != CLIENT_GET) count += (long)req->group_count;
+        if (needs_budget) count += (long)req->group_count;
         fall_back(coord, req);
     }
     return PyLong_FromLong(count);
@@ -184,7 +193,7 @@ PyObject *coord_fall_back_if_overdue(Coordinator *coord, PyObject *args) {
     if (!PyArg_ParseTuple(args, "pId", &kind, &node, &now)) return NULL;
     for (Pending *req = coord->open.first, *next; req != NULL; req = next) {
         next = req->next;
-        if (is_write(req) && key_kind(req) == kind && is_late_at(coord, req, node, now))
+        if (is_timed(req) && key_kind(req) == kind && is_late_at(coord, req, node, now))
             fall_back(coord, req);
     }
     Py_RETURN_NONE;
@@ -193,7 +202,7 @@ PyObject *coord_fall_back_if_overdue(Coordinator *coord, PyObject *args) {
 /* Raise each node's entry in `longest_s` to the wait for its writes of up to `max_keys` keys. */
 static void find_waits(double *longest_s, const List *list, int kind, size_t max_keys, double now) {
     for (const Pending *req = list->first; req != NULL; req = req->next) {
-        if (!is_write(req) || key_kind(req) != kind || req->count > max_keys) continue;
+        if (!is_timed(req) || key_kind(req) != kind || req->count > max_keys) continue;
         for (const Group *group = req->groups; group < req->groups + req->group_count; group++)
             for (uint32_t i = 0; i < group->sent; i++) {
                 double *of_node = &longest_s[group->route->nodes[i]];

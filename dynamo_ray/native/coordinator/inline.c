@@ -24,7 +24,8 @@ static bool wants(InlineConnection *conn, Slice payload, uint64_t call, uint64_t
         return (size_t)conn->index < coord->peer_count &&
                find_call(&coord->peers[conn->index].calls, call) != NULL;
     if (may_skip(coord, conn, payload)) return true;
-    if (kind != CLIENT_EXACT) return kind == CLIENT_GET || kind == CLIENT_PUT;
+    if (kind != CLIENT_EXACT)
+        return kind == CLIENT_GET || kind == CLIENT_CLOCKS || kind == CLIENT_PUT;
     if (payload.size > PREVIEW_BYTES) return true;
     return read_client_frame(&coord->parsed, &coord->limits, payload.ptr, payload.size);
 }
@@ -204,7 +205,7 @@ int answer_inline(Coordinator *coord, Pending *req) {
     Totals *totals = &serving->totals[kind_index(req)];
     double took_s = coord->now - req->start_time;
     if (totals->requests++ == 0 || took_s < totals->quickest_s) totals->quickest_s = took_s;
-    totals->keys += req->count;
+    totals->keys += reads_clocks(req) ? 0 : req->count;
     totals->total_s += took_s;
     count_unreported(coord, req, -1);
     return 1;

@@ -58,7 +58,7 @@ static void put_states(Buffer *out, const Group *group) {
 static void put_ids(Buffer *out, const Group *group) {
     put_array(out, group->count);
     for (size_t i = 0; i < group->count; i++)
-        put_bytes(out, row_at(group, i)->put_id.ptr, PUT_ID_SIZE);
+        put_bytes(out, row_at(group, i)->put_id.ptr, row_at(group, i)->put_id.size);
 }
 
 static void put_ttls(Buffer *out, const Group *group) {
@@ -71,19 +71,11 @@ static bool send_mint(Coordinator *coord, Group *group) {
     time_write(coord, group);
     group->drop_s = mint_drop_s(coord, group);
     double left_s = fmin(group->drop_s, group->req->deadline - coord->now);
-    bool lacks_context = false, has_ttl = false;
-    for (size_t i = 0; !lacks_context && i < group->count; i++) {
-        lacks_context = row_at(group, i)->context.ptr == NULL;
-        has_ttl |= row_at(group, i)->ttl_ms != 0;
-    }
-    group->lacks_context = lacks_context;
-    group->overwrites = lacks_context || has_ttl;
-    /* Rule no-late-mints: it expires no later than the slow path assumes (Coordinator._send). */
-    if (lacks_context) left_s = fmin(coord->now + left_s, group->req->mint_by) - peer->clock_at;
-    for (size_t i = 0; i < group->count; i++)
+    for (size_t i = 0; i < group->count; i++) {
+        group->has_ttl |= row_at(group, i)->ttl_ms != 0;
         group->has_digests |= row_at(group, i)->value.size > coord->digest_above;
-    size_t fields = group->has_digests ? 14 : group->overwrites ? 13 : 11;
-    size_t start = begin_message(peer, group, fields, MINT, left_s);
+    }
+    size_t start = begin_message(peer, group, group->has_digests ? 13 : 11, MINT, left_s);
     Buffer *out = &peer->out;
     put_keys(out, group);
     put_values(out, group);
@@ -95,17 +87,11 @@ static bool send_mint(Coordinator *coord, Group *group) {
     put_ids(out, group);
     put_ttls(out, group);
     put_bytes_head(out, 0); /* no hint */
-    if (group->overwrites || group->has_digests) {
+    if (group->has_digests) {
         put_bool(out, false); /* no other node has applied the puts */
-        put_bool(out, group->overwrites);
+        put_uint(out, coord->digest_above);
     }
-    if (group->has_digests) put_uint(out, coord->digest_above);
     return end_message(peer, group, 0, start);
-}
-
-static void put_overwrites(Buffer *out, const Group *group) {
-    put_array(out, group->count);
-    for (size_t i = 0; i < group->count; i++) put_bool(out, row_at(group, i)->context.ptr == NULL);
 }
 
 bool send_merges(Coordinator *coord, Group *group) {
@@ -115,7 +101,7 @@ bool send_merges(Coordinator *coord, Group *group) {
     for (uint32_t i = 1; i < route->copies; i++) {
         Peer *peer = &coord->peers[route->nodes[i]];
         Buffer *out = &peer->out;
-        size_t start = begin_message(peer, group, group->overwrites ? 10 : 9, MERGE, timeout_s);
+        size_t start = begin_message(peer, group, 9 + group->has_ttl, MERGE, timeout_s);
         size_t columns_at = out->size;
         if (columns.ptr == NULL) {
             put_keys(out, group);
@@ -126,7 +112,7 @@ bool send_merges(Coordinator *coord, Group *group) {
         size_t size = out->size - columns_at;
         put_bytes(out, route->hint_for[i], i < route->owners ? 0 : NODE_ID_SIZE);
         put_bool(out, false); /* the reply need not wait for an fsync */
-        if (group->overwrites) put_overwrites(out, group);
+        if (group->has_ttl) put_bool(out, true);
         if (!end_message(peer, group, i, start)) return false;
         columns = (Slice){out->ptr + columns_at, size};
     }
@@ -163,13 +149,19 @@ int message_kind(const Pending *req, uint32_t owner) {
 static bool send_fetches(Coordinator *coord, Group *group) {
     double left_s = group->req->deadline - coord->now;
     group->nearest = nearest_owner(coord, group->route);
+    bool only_clocks = reads_clocks(group->req);
+    if (only_clocks) time_write(coord, group);
     for (uint32_t i = 0; i < group->route->owners; i++) {
         Peer *peer = &coord->peers[group->route->nodes[i]];
-        bool wants_digests = !is_exact(group->req) && i != group->nearest;
-        size_t start =
-            begin_message(peer, group, 6 + wants_digests, message_kind(group->req, i), left_s);
+        bool wants_digests = group->req->kind == CLIENT_GET && i != group->nearest;
+        size_t start = begin_message(peer, group, only_clocks ? 8 : 6 + wants_digests,
+                                     message_kind(group->req, i), left_s);
         put_keys(&peer->out, group);
         if (wants_digests) put_uint(&peer->out, coord->digest_above);
+        if (only_clocks) {
+            put_uint(&peer->out, 0); /* no digests */
+            put_bool(&peer->out, true);
+        }
         if (!end_message(peer, group, i, start)) return false;
     }
     return true;

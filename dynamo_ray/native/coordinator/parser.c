@@ -119,7 +119,10 @@ static bool read_keys(Reader *reader, ClientRequest *request, const Limits *limi
 }
 
 static size_t fields_of(uint64_t kind) {
-    return kind == CLIENT_PUT ? 10 : kind == CLIENT_GET ? 6 : kind == CLIENT_EXACT ? 11 : 0;
+    return kind == CLIENT_PUT                            ? 10
+           : kind == CLIENT_GET || kind == CLIENT_CLOCKS ? 6
+           : kind == CLIENT_EXACT                        ? 11
+                                                         : 0;
 }
 
 bool read_client_frame(ClientRequest *request, const Limits *limits, const uint8_t *payload,
@@ -128,9 +131,8 @@ bool read_client_frame(ClientRequest *request, const Limits *limits, const uint8
     size_t fields = read_array(&reader);
     request->call = read_uint(&reader);
     request->kind = read_uint(&reader);
-    bool has_window = request->kind == CLIENT_PUT && fields == fields_of(CLIENT_PUT) + 2;
     if (reader.failed || request->call == 0 || fields == 0) return false;
-    if (!has_window && fields != fields_of(request->kind)) return false;
+    if (fields != fields_of(request->kind)) return false;
     request->expires_ms = read_uint(&reader);
     if (!read_keys(&reader, request, limits)) return false;
     bool is_exact = request->kind == CLIENT_EXACT;
@@ -140,9 +142,6 @@ bool read_client_frame(ClientRequest *request, const Limits *limits, const uint8
     uint64_t quorum = is_exact ? 0 : read_uint(&reader);
     request->is_strict = is_exact || read_bool(&reader);
     request->quorum = (uint32_t)quorum;
-    if (has_window && read_bool(&reader)) return false; /* a retry */
-    request->mint_by_ms = has_window ? read_uint(&reader) : 0;
-    if (request->mint_by_ms > INT64_MAX) return false;
     return !reader.failed && reader.ptr == reader.end && quorum <= INT32_MAX &&
            within_limits(request, limits);
 }
@@ -196,8 +195,8 @@ bool read_client_columns(ClientRequest *request, const Limits *limits, PyObject 
         if (!is_put) continue;
         if (!get_optional_slice(PyTuple_GET_ITEM(column[VALUES], i), &row->value)) return false;
         if (!get_slice(PyTuple_GET_ITEM(column[PUT_IDS], i), &row->put_id)) return false;
-        if (row->put_id.size != PUT_ID_SIZE) return false;
-        if (!get_optional_slice(PyTuple_GET_ITEM(column[CONTEXTS], i), &row->context)) return false;
+        if (!is_put_id(row->put_id)) return false;
+        if (!get_slice(PyTuple_GET_ITEM(column[CONTEXTS], i), &row->context)) return false;
         if (!get_ttl(PyTuple_GET_ITEM(column[TTLS], i), &row->ttl_ms)) return false;
     }
     return within_limits(request, limits);

@@ -14,7 +14,6 @@ typedef struct {
     uint64_t kind;             /* a ClientExact is CLIENT_EXACT with only gets, OPERATE with none */
     Slice kinds;               /* of exact writes, one byte for each */
     uint64_t settled_ms;       /* of exact writes */
-    uint64_t mint_by_ms;       /* as in RequestOptions */
     bool is_strict;
     uint32_t quorum; /* the quorum size (R or W), or 0 for the default */
     Row *rows;       /* reused for the next request */

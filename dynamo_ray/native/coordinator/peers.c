@@ -11,15 +11,11 @@ bool open_peer(Coordinator *coord, Peer *peer) {
         const BorrowedSocket *sock = &peer->conn->sock;
         peer->last = sock->last;
         peer->clock_ms = (int64_t)remote_now_ms(sock, coord->now);
-        peer->clock_at = coord->now;
         peer->is_open = is_borrowed == 1 && peer->clock_ms >= 0;
         return peer->is_open;
     }
     CHECK(!is_for_callers(coord));
-    /* The clocks are read in this order so that a pause of the process cannot prolong a mint. */
-    peer->clock_at = coord->now;
-    peer->is_open = open_calls(peer->connection, names.open_calls, &peer->last, &peer->clock_ms) &&
-                    (coord->clock == NULL || read_clock(coord->clock, &peer->clock_at));
+    peer->is_open = open_calls(peer->connection, names.open_calls, &peer->last, &peer->clock_ms);
     return peer->is_open;
 }
 
@@ -49,7 +45,10 @@ PyObject *coord_connect(Coordinator *coord, PyObject *args) {
     PyObject *connection, *conn = Py_None;
     double distance_s;
     int rank = 0;
-    if (!PyArg_ParseTuple(args, "IOd|Oi", &pos, &connection, &distance_s, &conn, &rank))
+    const char *node = "";
+    Py_ssize_t size = 0;
+    if (!PyArg_ParseTuple(args, "IOd|Oiy#", &pos, &connection, &distance_s, &conn, &rank, &node,
+                          &size))
         return NULL;
     if (pos >= 1 << 16)
         return PyErr_Format(PyExc_ValueError, "the connection index must be below 65536");
@@ -70,6 +69,7 @@ PyObject *coord_connect(Coordinator *coord, PyObject *args) {
                                : NULL);
     peer->distance_s = distance_s;
     peer->rank = rank;
+    memcpy(peer->node, node, (size_t)Py_MIN(size, NODE_ID_SIZE));
     Py_RETURN_NONE;
 }
 

@@ -102,8 +102,9 @@ static bool has_disputed(const Pending *req) {
 }
 
 /* Return whether an answered read waits only for replies that are not worth a fallback: those of
- * exact keys are never used, and a slow node's would at most cause a read repair. */
+ * exact keys and clocks are never used, and a slow node's would at most cause a read repair. */
 static bool may_drop(const Coordinator *coord, const Pending *req) {
+    if (reads_clocks(req)) return true;
     if (is_write(req) || req->has_stale_copies) return false;
     for (size_t g = 0; !is_exact(req) && g < req->group_count; g++) {
         const Group *group = &req->groups[g];

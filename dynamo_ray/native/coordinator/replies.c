@@ -24,8 +24,7 @@ static int restore_head(Pending *req, Row *row) {
     return clock_end(head, size) != 0;
 }
 
-static int on_minted(Coordinator *coord, Group *group, bool is_doubted, Reader *reader,
-                     Slice payload) {
+static int on_minted(Coordinator *coord, Group *group, Reader *reader, Slice payload) {
     /* Rule joint-removal: the slow path limits when late copies may still take effect. */
     if (coord->now > group->req->deadline) return 0;
     if (read_array(reader) != group->count) return 0;
@@ -37,10 +36,15 @@ static int on_minted(Coordinator *coord, Group *group, bool is_doubted, Reader *
         row->omitted = is_cut ? row->value : (Slice){NULL, 0};
         row->value = state;
     }
-    /* Expect no contexts (each equals its state's clock) and no refused keys. */
-    if (read_array(reader) != 0 || read_array(reader) != 0) return 0;
-    if ((is_doubted && !read_bool(reader)) || reader->failed || reader->ptr != reader->end)
-        return 0;
+    /* Expect no refused keys, and no contexts except the empty ones of overtaken puts. */
+    size_t contexts = read_array(reader);
+    if (contexts && contexts != group->count) return 0;
+    for (size_t i = 0; i < group->count; i++) {
+        Slice context = contexts ? read_bytes(reader) : (Slice){NULL, 0};
+        if (context.ptr != NULL && context.size != CLOCK_AT) return 0;
+        row_at(group, i)->is_overtaken = context.ptr != NULL;
+    }
+    if (read_array(reader) != 0 || reader->failed || reader->ptr != reader->end) return 0;
     for (uint32_t i = 1; i < group->route->copies; i++)
         if (!open_peer(coord, &coord->peers[group->route->nodes[i]]))
             return PyErr_Occurred() ? -1 : 0;
@@ -48,13 +52,6 @@ static int on_minted(Coordinator *coord, Group *group, bool is_doubted, Reader *
     for (size_t i = 0; rc == 1 && group->has_digests && i < group->count; i++)
         if (is_digest(row_at(group, i)->value)) rc = restore_head(group->req, row_at(group, i));
     return rc;
-}
-
-/* Process a Merged without reports. */
-static int on_merged(Group *group, uint32_t owner, bool is_doubted, Reader *reader, Slice payload) {
-    if ((is_doubted && !read_bool(reader)) || reader->failed || reader->ptr != reader->end)
-        return 0;
-    return !is_doubted || (group->messages[owner].reply = to_bytes(payload)) != NULL ? 1 : -1;
 }
 
 /* Finish a group that has all its replies. Returns false if the slow path must continue. */
@@ -75,36 +72,36 @@ static int on_reply(Coordinator *coord, Peer *peer, Call call, size_t fields, Re
     Pending *req = group->req;
     uint64_t kind = read_uint(reader);
     bool had_quorum = group->has_quorum;
-    size_t usual_fields = call.owner == 0 ? 5 : 2; /* of a Minted, or of a Merged */
-    bool is_doubted = is_put(req) && fields == usual_fields + 1;
     int rc = 0;
     if (req->kind == CLIENT_GET)
         rc = fields == 4 && kind == FETCHED ? on_fetched(coord, group, call.owner, reader, payload)
                                             : 0;
+    else if (reads_clocks(req))
+        rc = fields == 5 && kind == FETCHED ? on_clocks(group, call.owner, reader, payload) : 0;
     else if (req->kind == CLIENT_EXACT) rc = on_fetched_exact(coord, group, call.owner, payload);
     else if (is_exact_write(req)) rc = on_exact_done(coord, group, payload);
-    else if (fields != usual_fields + is_doubted) rc = 0;
     else if (call.owner == 0)
-        rc = kind == MINTED ? on_minted(coord, group, is_doubted, reader, payload) : 0;
-    else rc = kind == MERGED ? on_merged(group, call.owner, is_doubted, reader, payload) : 0;
+        rc = fields == 5 && kind == MINTED ? on_minted(coord, group, reader, payload) : 0;
+    else rc = fields == 2 && kind == MERGED && !reader->failed && reader->ptr == reader->end;
     if (rc != 1) return rc;
     remove_call(&peer->calls, call.id);
     /* A fallback replays the replies by time, so no two may have the same. */
     group->replied_at = coord->now > group->replied_at ? coord->now : group->replied_at + 1e-7;
     group->messages[call.owner].replied_at = group->replied_at;
     group->replies++;
-    /* Rule distinct-copies: each stand-in of a route replaces a different owner. Rule
-     * overwrites: an owner that doubts its data may lack a value that the put must replace. */
-    bool may_lack = is_doubted && group->lacks_context;
+    /* Rule distinct-copies: each stand-in of a route replaces a different owner. */
     if (req->kind != CLIENT_GET)
-        group->counted +=
-            !may_lack && (call.owner < group->route->owners || is_degraded(req, group->route));
-    if (req->kind != CLIENT_EXACT) group->has_quorum = group->counted >= req->quorum;
+        group->counted += call.owner < group->route->owners || is_degraded(req, group->route);
+    bool awaits_minter = reads_clocks(req) && group->messages[0].replied_at == 0;
+    if (req->kind != CLIENT_EXACT)
+        group->has_quorum = group->counted >= req->quorum && !awaits_minter;
     peer->replied_at = coord->now;
     if (is_write(req)) record_write(coord, group, call.owner);
     if (is_disputed(group)) request_timer(coord, EXACT);
+    if (awaits_minter && group->counted >= req->quorum) request_timer(coord, ORDINARY);
     bool ok = !is_put(req) || call.owner != 0 || send_merges(coord, group);
-    if (ok && group->has_quorum && !had_quorum) ok = answer(coord, req);
+    if (ok && group->has_quorum && !had_quorum)
+        ok = (!reads_clocks(req) || take_clocks(coord, group)) && answer(coord, req);
     if (ok && group->replies == group->sent) ok = complete(coord, group);
     if (!ok) { /* the slow path continues the request, including this reply */
         PyErr_Clear();

@@ -63,9 +63,8 @@ Pending *prepare(Coordinator *coord) {
     const ClientRequest *request = &coord->parsed;
     bool puts = request->kind == CLIENT_PUT, writes = puts || request->kind == OPERATE;
     if (puts && !has_valid_contexts(coord, request)) return NULL;
-    double mint_by = puts && request->mint_by_ms ? (double)request->mint_by_ms / 1000 : INFINITY;
-    if (coord->now >= mint_by) return NULL;
-    uint32_t by_default = writes ? coord->default_w : coord->default_r;
+    uint32_t by_default =
+        writes || request->kind == CLIENT_CLOCKS ? coord->default_w : coord->default_r;
     uint32_t quorum = request->quorum ? request->quorum : by_default;
     if (request->kind == CLIENT_EXACT || request->kind == OPERATE) quorum = coord->exact_quorum;
     bool may_degrade = puts && !request->is_strict;
@@ -84,7 +83,6 @@ Pending *prepare(Coordinator *coord) {
     req->quorum = quorum;
     req->is_strict = request->is_strict;
     req->start_time = coord->now;
-    req->mint_by = mint_by;
     req->wall_ms = coord->wall_ms;
     req->deletes_first = puts && !req->rows[0].value.ptr;
     for (size_t i = 0; puts && i < req->count; i++) req->deletes += !req->rows[i].value.ptr;
@@ -99,7 +97,7 @@ Pending *prepare(Coordinator *coord) {
         req->exact.settled_ms = request->settled_ms;
     }
     req->weight = weight_of(request);
-    req->size_s = writes ? (double)req->weight * LATE_S_PER_BYTE : 0;
+    req->size_s = writes || reads_clocks(req) ? (double)req->weight * LATE_S_PER_BYTE : 0;
     return req;
 }
 
@@ -138,21 +136,19 @@ static bool start(Coordinator *coord, Pending *req, PyObject *handle, PyObject *
     return true;
 }
 
-/* submit(handle, columns, kind, is_strict, quorum, mint_by_ms=0): returns the request's weight, or
- * 0. */
+/* submit(handle, columns, kind, is_strict, quorum): returns the request's weight, or 0. */
 PyObject *coord_submit(Coordinator *coord, PyObject *args) {
     PyObject *handle, *columns;
     int kind, is_strict;
-    unsigned long long mint_by_ms = 0;
     ClientRequest *request = &coord->parsed;
-    if (!PyArg_ParseTuple(args, "OO!ipI|K", &handle, &PyTuple_Type, &columns, &kind, &is_strict,
-                          &request->quorum, &mint_by_ms))
+    if (!PyArg_ParseTuple(args, "OO!ipI", &handle, &PyTuple_Type, &columns, &kind, &is_strict,
+                          &request->quorum))
         return NULL;
-    if (kind != CLIENT_PUT && kind != CLIENT_GET && kind != CLIENT_EXACT && kind != OPERATE)
+    if (kind != CLIENT_PUT && kind != CLIENT_GET && kind != CLIENT_CLOCKS && kind != CLIENT_EXACT &&
+        kind != OPERATE)
         return PyLong_FromLong(0);
     request->kind = (uint64_t)kind;
     request->is_strict = is_strict;
-    request->mint_by_ms = mint_by_ms;
     Pending *req = read_client_columns(request, &coord->limits, columns) ? prepare(coord) : NULL;
     if (req == NULL) return PyErr_Occurred() ? NULL : PyLong_FromLong(0);
     PyObject *result = PyLong_FromUnsignedLongLong(req->weight);

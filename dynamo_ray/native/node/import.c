@@ -51,7 +51,7 @@ PyObject *node_merge_block(Node *node, PyObject *args) {
         rc = read_group(node, &group, columns, row) && begin_merge(node, &group) ? 1 : -1;
         for (size_t i = 0; rc == 1 && i < group.count; i++) {
             size_t before = change_count(node);
-            rc = merge_row(node, &rows[i], (Slice){NULL, 0}, false, first);
+            rc = merge_row(node, &rows[i], (Slice){NULL, 0}, first);
             if (rc == 1) row++;
             else undo(node, before);
         }

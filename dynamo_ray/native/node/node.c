@@ -164,9 +164,10 @@ static PyObject *node_begin(Node *node, PyObject *args) {
             "partitions, and one epoch per partition");
     clear_batch(node);
     if (PyObject_GetBuffer(last_key_epoch, &node->last_key_epoch, PyBUF_WRITABLE)) return NULL;
-    if (node->last_key_epoch.len != sizeof(uint64_t)) {
+    if (node->last_key_epoch.len != 2 * sizeof(uint64_t)) {
         clear_batch(node);
-        PyErr_SetString(PyExc_ValueError, "the key epoch counter must be a buffer of 64 bits");
+        PyErr_SetString(PyExc_ValueError,
+                        "the last key epoch and ticket must be a buffer of 128 bits");
         return NULL;
     }
     node->ended = Py_NewRef(ended);

@@ -159,11 +159,14 @@ int merge(Node *node, Request *request);
 int fetch(Node *node, Request *request);
 int fetch_exact(Node *node, Request *request);
 
+/* Append a state that was read from a block to a reply, as a msgpack bytes field. */
+void put_state(Buffer *buffer, const StateView *view);
+
 /* Prepare the merge of a request's rows. Returns false on error. */
 bool begin_merge(Node *node, Request *request);
 
 /* Merge one key. The request's changes start at row `first`. */
-int merge_row(Node *node, const Row *row, Slice hint_for, bool overwrites, size_t first);
+int merge_row(Node *node, const Row *row, Slice hint_for, size_t first);
 
 /* Return 1 if the node owns the partition and does not doubt it, 0 if not, and -1 on error. */
 int has_all_data(Node *node, uint32_t partition);

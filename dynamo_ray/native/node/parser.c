@@ -47,25 +47,14 @@ static void read_values(Reader *reader, Row *rows, size_t count) {
 void read_put_columns(Reader *reader, Row *rows, size_t count) {
     read_values(reader, rows, count);
     if (!begin_column(reader, count)) return;
-    for (size_t i = 0; i < count; i++) rows[i].context = read_bytes(reader);
+    for (size_t i = 0; i < count; i++)
+        if ((rows[i].context = read_bytes(reader)).ptr == NULL) reader->failed = true;
     if (!begin_column(reader, count)) return;
     for (size_t i = 0; i < count; i++)
-        if ((rows[i].put_id = read_bytes(reader)).size != PUT_ID_SIZE) reader->failed = true;
+        if (!is_put_id(rows[i].put_id = read_bytes(reader))) reader->failed = true;
     if (!begin_column(reader, count)) return;
     for (size_t i = 0; i < count; i++)
         if ((rows[i].ttl_ms = read_uint(reader)) > MAX_ENCODED_TTL) reader->failed = true;
-}
-
-/* Read the optional fields of a Mint or Merge. Returns false for a retried mint. */
-static bool read_overwrites(Request *request, Reader *reader) {
-    if (request->kind == MINT) {
-        bool is_again = read_bool(reader);
-        request->has_overwrites = read_bool(reader);
-        return !is_again;
-    }
-    if (!begin_column(reader, request->count)) return false;
-    for (size_t i = 0; i < request->count; i++) request->rows[i].overwrites = read_bool(reader);
-    return true;
 }
 
 bool read_request(Request *request, const uint8_t *payload, size_t size) {
@@ -76,11 +65,11 @@ bool read_request(Request *request, const uint8_t *payload, size_t size) {
     if (reader.failed) return false;
     bool is_mint = request->kind == MINT, is_merge = request->kind == MERGE;
     bool is_fetch = request->kind == FETCH || request->kind == FETCH_EXACT;
-    bool has_digests = (is_mint && fields == 14) || (request->kind == FETCH && fields == 7);
-    fields -= has_digests;
-    request->has_overwrites = (is_mint && fields == 13) || (is_merge && fields == 10);
-    if (!request->has_overwrites && fields != (is_mint ? 11 : is_merge ? 9 : is_fetch ? 6 : 0))
-        return false;
+    bool has_digests = (is_mint && fields == 13) || (request->kind == FETCH && fields == 7);
+    request->has_ttl = is_merge && fields == 10;
+    request->only_clocks = request->kind == FETCH && fields == 8;
+    bool is_longer = has_digests || request->has_ttl || request->only_clocks;
+    if (!is_longer && fields != (is_mint ? 11 : is_merge ? 9 : is_fetch ? 6 : 0)) return false;
     request->expires_ms = read_uint(&reader);
     request->epoch = read_bytes(&reader);
     if (request->epoch.size != EPOCH_SIZE) return false;
@@ -91,8 +80,10 @@ bool read_request(Request *request, const uint8_t *payload, size_t size) {
         if (owner.ptr == NULL || (owner.size && (is_mint || owner.size != NODE_ID_SIZE)))
             return false;
         if (is_merge && read_bool(&reader)) return false; /* the merge requests an fsync */
-        if (request->has_overwrites && !read_overwrites(request, &reader)) return false;
+        if (request->has_ttl && !read_bool(&reader)) return false;
+        if (has_digests && read_bool(&reader)) return false; /* the mint is a retry */
     }
+    if (request->only_clocks && (read_uint(&reader) || !read_bool(&reader))) return false;
     request->digest_above = has_digests ? read_uint(&reader) : UINT64_MAX;
     return !reader.failed && reader.ptr == reader.end && request->digest_above;
 }

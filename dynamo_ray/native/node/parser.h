@@ -20,20 +20,29 @@ typedef struct {
         uint64_t age_ms; /* of an exact key's value, if it has a lifetime */
     };
     uint32_t partition;
+    bool is_overtaken; /* of a put that has reached its minter; see core/versions/tickets.py */
     /* The rest is set only on storage nodes. */
     uint32_t hash;          /* of the key (table/table.h) */
     uint32_t held_put_hash; /* of the put id in `held` */
-    bool overwrites;        /* as in Merge; valid only if the request `has_overwrites` */
     const Block *held;      /* the key's packed state before a write request, or NULL */
 } Row;
+
+static inline bool is_put_id(Slice id) {
+    return id.size == PUT_ID_SIZE || id.size == 2 * PUT_ID_SIZE;
+}
+
+/* Return the ticket that follows a put's id, or NULL. */
+static inline const uint8_t *ticket_of(const Row *put) {
+    return put->put_id.size > PUT_ID_SIZE ? put->put_id.ptr + PUT_ID_SIZE : NULL;
+}
 
 typedef struct {
     uint64_t call, kind, expires_ms;
     uint64_t digest_above; /* of a mint or fetch; UINT64_MAX if it asks for no digests */
     Slice epoch;
-    Slice hint_for;      /* the owner for which a merge makes this node a stand-in, or empty */
-    bool has_overwrites; /* of a mint or merge: the sender asks for the optional reply fields */
-    Row *rows;           /* reused for the next request */
+    Slice hint_for; /* the owner for which a merge makes this node a stand-in, or empty */
+    bool has_ttl, only_clocks; /* as in Merge, and as in Fetch */
+    Row *rows;                 /* reused for the next request */
     size_t count, cap;
 } Request;
 

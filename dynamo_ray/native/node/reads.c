@@ -1,6 +1,7 @@
 /* A storage node's fetches, and the record of which keys its replies show. */
 #include "node/node.h"
 
+#include "hash/hashes.h"
 #include "table/column.h"
 #include "versions/digests.h"
 
@@ -20,8 +21,7 @@ void prefetch_rows(Node *node, Request *request) {
         prefetch_block(table_at(node, row->partition), row->hash);
 }
 
-/* Append a state that was read from a block to a reply, as a msgpack bytes field. */
-static void put_state(Buffer *buffer, const StateView *view) {
+void put_state(Buffer *buffer, const StateView *view) {
     size_t size = state_size(view);
     put_bytes_head(buffer, size);
     uint8_t *pos = reserve(buffer, size);
@@ -129,10 +129,30 @@ void refresh_cache(Node *node) {
     node->cached_doubted = Py_NewRef(node->doubted);
 }
 
+static void put_clock(Buffer *buffer, const State *state) {
+    static const uint8_t no_versions[CLOCK_AT - VERSIONS_AT] = {0};
+    put_bytes_head(buffer, CLOCK_AT + clock_entries(state).size);
+    append_bytes(buffer, (Slice){state->head, VERSIONS_AT});
+    append_bytes(buffer, (Slice){no_versions, sizeof no_versions});
+    append_bytes(buffer, clock_entries(state));
+}
+
+/* See `DotAllocator.next_tickets`. */
+static void put_tickets(Buffer *buffer, Node *node, size_t count) {
+    uint8_t issuer[PUT_ID_SIZE], first[PUT_ID_SIZE];
+    uint64_t *last = last_key_epoch(node) + 1;
+    blake2b_16(issuer, NULL, &(Slice){node->prefix, PREFIX_SIZE}, 1);
+    write_u64(first + PUT_ID_SIZE - 8, *last + 1);
+    memcpy(first, issuer, ISSUER_SIZE);
+    *last += count;
+    put_bytes(buffer, first, PUT_ID_SIZE);
+}
+
 int fetch(Node *node, Request *request) {
+    if (request->only_clocks && !node->may_mint) return 0;
     Buffer *replies = &node->reads;
     prefetch_rows(node, request);
-    size_t start = begin_reply(replies, 4, request, FETCHED), size = 0;
+    size_t start = begin_reply(replies, 4 + request->only_clocks, request, FETCHED), size = 0;
     bool is_complete = true;
     put_array(replies, request->count);
     for (size_t i = 0; i < request->count; i++) {
@@ -141,10 +161,13 @@ int fetch(Node *node, Request *request) {
         StateView view;
         if (block != NULL) {
             read_state(block, &view);
-            size += state_size(&view);
-            if (size > node->limits.batch_bytes) return 0;
             State state;
-            if (state_size(&view) <= request->digest_above) put_state(replies, &view);
+            if (request->only_clocks && !parse_stored_state(&state, &view)) return 0;
+            size +=
+                request->only_clocks ? CLOCK_AT + clock_entries(&state).size : state_size(&view);
+            if (size > node->limits.batch_bytes) return 0;
+            if (request->only_clocks) put_clock(replies, &state);
+            else if (state_size(&view) <= request->digest_above) put_state(replies, &view);
             else if (parse_stored_state(&state, &view)) put_digest(replies, &state);
             else return 0;
         } else {
@@ -157,6 +180,7 @@ int fetch(Node *node, Request *request) {
         }
     }
     put_bool(replies, is_complete);
+    if (request->only_clocks) put_tickets(replies, node, request->count);
     return end_reply(replies, start) && record_read(node, request, request->count) ? 1 : -1;
 }
 

@@ -84,17 +84,6 @@ static int needs_no_filter(const Node *node, const Row *row, const State *incomi
     return was_pruned < 0 ? -1 : !was_pruned;
 }
 
-/* Return 1 if the reply to a write must say that the node doubts its data, 0 if not, and -1 on
- * error; see `Replica._doubts`. */
-static int is_doubted(Node *node, const Request *request) {
-    for (size_t i = 0; request->has_overwrites && !request->hint_for.size && i < request->count;
-         i++) {
-        int has_all = has_all_data(node, request->rows[i].partition);
-        if (has_all != 1) return has_all < 0 ? -1 : 1;
-    }
-    return 0;
-}
-
 /* ---- Mint */
 
 /* Compute the stored put id of each row. Returns NULL on error. */
@@ -144,29 +133,31 @@ static bool has_hidden_version(const State *held) {
     return false;
 }
 
-/* Rule effect-once: return whether a context may have the marker of its own put, whose counter is
- * the time in the put's id, or 1; see `MintTerms.of`. */
-static bool may_be_second_put(const Row *row, const State *context) {
-    uint64_t time_ms = read_u64(row->put_id.ptr) >> 16;
-    for (size_t i = mark_count(context); i--;) {
-        const uint8_t *mark = writer_at(context, i);
-        bool is_own = counter_of(mark) == time_ms || counter_of(mark) == 1;
-        if (is_own && mark[WRITER_ID_SIZE - 1] == SEEN_SECOND) return true;
-    }
-    return false;
-}
-
 /* Rule put-modes: find the clock of the versions that a put replaces. Returns false if its context
- * is not a valid clock, or if `with_outdated_covered` or `_mint_by_merge` may extend it. */
+ * is not a valid clock, if it `is_long`, or if `with_outdated_covered` or `_mint_by_merge` may
+ * extend it. */
 static bool find_replaced(const Row *row, const State *held, State *replaced) {
     if (held != NULL && row->value.ptr == NULL && row->context.size == CLOCK_AT)
         FOR_EACH_VERSION(version, held)
             if (version.fields[KIND_IN_VERSION] == TOMBSTONE) return false;
-    if (row->context.ptr != NULL)
-        return parse_state(replaced, row->context) && replaced->version_count == 0 &&
-               (mark_count(replaced) == 0 ||
-                (!has_hidden_version(held) && !may_be_second_put(row, replaced)));
-    *replaced = held != NULL ? *held : state_of((Slice){EMPTY_CLOCK, CLOCK_AT});
+    return parse_state(replaced, row->context) && replaced->version_count == 0 &&
+           replaced->extra_count <= MAX_EXTRA_DOTS &&
+           (mark_count(replaced) == 0 || !has_hidden_version(held));
+}
+
+/* Rule overwrites: extend `replaced` by a rival, or set `is_overtaken`; see `with_rivals`. Returns
+ * false if the key has a rival among other versions. */
+static bool meet_rival(Row *row, const State *held, State *replaced) {
+    const uint8_t *ticket = ticket_of(row);
+    row->is_overtaken = false;
+    if (held == NULL || ticket == NULL) return true;
+    FOR_EACH_VERSION(version, held) {
+        if (covers(replaced, version.writer, dot_counter(&version))) continue;
+        if (memcmp(put_id_of(&version), ticket, ISSUER_SIZE) != 0) continue;
+        if (held->version_count > 1 || !includes(held, replaced, NULL)) return false;
+        row->is_overtaken = memcmp(put_id_of(&version), ticket, PUT_ID_SIZE) > 0;
+        *replaced = *held;
+    }
     return true;
 }
 
@@ -177,16 +168,22 @@ static bool may_have_too_many_siblings(const Node *node) {
 }
 
 /* Mint one key, and append its delta to the reply. The request's changes start at row `first`. */
-static int mint_row(Node *node, const Row *row, const StoredId *id, size_t first) {
+static int mint_row(Node *node, Row *row, const StoredId *id, size_t first) {
     Held held;
     State replaced;
     NewVersion version = {.wall_ms = node->wall_ms, .stored_id = id->id, .put = row};
     if (!find_held(node, row, &held) || is_retry(node, held.state, id)) return 0;
     if (!find_replaced(row, held.state, &replaced)) return 0;
     if (row->ttl_ms && !node->knows_time) return 0;
-    int rc = row->context.ptr != NULL ? needs_no_filter(node, row, &replaced) : 1;
+    int rc = needs_no_filter(node, row, &replaced);
+    if (rc != 1 || !meet_rival(row, held.state, &replaced)) return rc < 0 ? -1 : 0;
+    if (row->is_overtaken) {
+        if (held.state->size > node->request.digest_above) return 0;
+        put_state(&node->writes, &held.view);
+        return 1;
+    }
     set_expiry(&version, held.state, &replaced);
-    if (rc != 1 || (rc = choose_dot(node, row, held.state, &version)) != 1) return rc;
+    if ((rc = choose_dot(node, row, held.state, &version)) != 1) return rc;
     if (!write_delta(&node->delta, &version, &replaced)) return -1;
     Slice encoded = {node->delta.ptr, node->delta.size};
     State delta = state_of(encoded);
@@ -203,19 +200,21 @@ static int mint_row(Node *node, const Row *row, const StoredId *id, size_t first
 
 int mint(Node *node, Request *request) {
     const StoredId *ids = begin_changes(node, request) ? stored_ids(node, request) : NULL;
-    int doubted = ids != NULL ? is_doubted(node, request) : -1;
-    if (doubted < 0) return -1;
+    if (ids == NULL) return -1;
     prefetch_put_ids(node, request);
-    size_t first = node->changes->count;
-    size_t start = begin_reply(&node->writes, doubted ? 6 : 5, request, MINTED);
+    size_t first = node->changes->count, overtaken = 0;
+    size_t start = begin_reply(&node->writes, 5, request, MINTED);
     put_array(&node->writes, request->count);
     for (size_t i = 0; i < request->count; i++) {
         int rc = mint_row(node, &request->rows[i], &ids[i], first);
         if (rc != 1) return rc;
+        overtaken += request->rows[i].is_overtaken;
     }
-    put_array(&node->writes, 0); /* no contexts: each is the clock of its delta */
+    if (overtaken == request->count) return 0; /* the reply would wait for no record */
+    put_array(&node->writes, overtaken ? request->count : 0); /* the contexts */
+    for (size_t i = 0; overtaken && i < request->count; i++)
+        put_bytes(&node->writes, request->rows[i].is_overtaken ? EMPTY_CLOCK : NULL, CLOCK_AT);
     put_array(&node->writes, 0); /* no error codes: all keys succeeded */
-    if (doubted) put_bool(&node->writes, true);
     return end_reply(&node->writes, start) && record_write(node, request) ? 1 : -1;
 }
 
@@ -251,34 +250,10 @@ static int keep_held(const Node *node, const Row *row, Slice hint_for) {
     return rc != 1 ? rc : has_hint_for(hints, hint_for);
 }
 
-/* Rule overwrites: return whether the slow path may have to report `held` to the sender of a put
- * without a context; see `has_seen_more`. */
-static bool may_have_seen_more(const State *held, const State *put) {
-    Version own = first_version(put);
-    if (mark_count(put)) /* rule effect-once: it may be resent, and replaced here */
-        FOR_EACH_VERSION(version, put)
-            if (has_mark(put, put_id_of(&version))) return true;
-    for (size_t i = mark_count(held); i < held->writer_count; i++) {
-        const uint8_t *writer = writer_at(held, i);
-        size_t index = find_writer(put, writer);
-        if (index == put->writer_count) return true;
-        bool is_own = put->version_count == 1 && own.writer == writer_at(put, index);
-        uint64_t needed = counter_of(writer);
-        if (is_own) needed = Py_MIN(needed, dot_counter(&own));
-        if (counter_of(writer_at(put, index)) < needed) return true;
-    }
-    for (size_t i = 0; i < held->extra_count; i++) {
-        const uint8_t *dot = held->extra_dots + i * EXTRA_DOT_SIZE;
-        if (!covers(put, writer_at(held, read_u32(dot)), read_u64(dot + 4))) return true;
-    }
-    return false;
-}
-
-int merge_row(Node *node, const Row *row, Slice hint_for, bool overwrites, size_t first) {
+int merge_row(Node *node, const Row *row, Slice hint_for, size_t first) {
     Held held;
     State incoming;
     if (!find_held(node, row, &held) || !parse_state(&incoming, row->value)) return 0;
-    if (overwrites && held.state != NULL && may_have_seen_more(held.state, &incoming)) return 0;
     if (held.state != NULL && state_equals(&held.view, row->value))
         return keep_held(node, row, hint_for);
     if (held.state == NULL && is_droppable(&incoming, node->expired_ms)) return 0;
@@ -297,11 +272,7 @@ int merge_row(Node *node, const Row *row, Slice hint_for, bool overwrites, size_
 static bool reply_merge(Node *node, const Request *request, size_t first) {
     bool has_changed = node->changes->count > first;
     Buffer *replies = has_changed ? &node->writes : &node->reads;
-    int doubted = is_doubted(node, request);
-    if (doubted < 0) return false;
-    size_t start = begin_reply(replies, doubted ? 3 : 2, request, MERGED);
-    if (doubted) put_bool(replies, true);
-    if (!end_reply(replies, start)) return false;
+    if (!end_reply(replies, begin_reply(replies, 2, request, MERGED))) return false;
     return has_changed ? record_write(node, request) : record_read(node, request, request->count);
 }
 
@@ -338,10 +309,8 @@ int merge(Node *node, Request *request) {
     size_t first = node->changes->count;
     for (size_t i = 0; i < request->count; i++) {
         const Row *row = &request->rows[i];
-        bool overwrites = request->has_overwrites && row->overwrites;
-        if (request->has_overwrites && row->value.ptr && may_have_old_date(node, row->value))
-            return 0;
-        int rc = merge_row(node, row, request->hint_for, overwrites, first);
+        if (request->has_ttl && row->value.ptr && may_have_old_date(node, row->value)) return 0;
+        int rc = merge_row(node, row, request->hint_for, first);
         if (rc != 1) return rc;
     }
     return reply_merge(node, request, first) ? 1 : -1;

@@ -144,11 +144,6 @@ static bool is_idle(const uint8_t *mark, const Versions *kept) {
     return true;
 }
 
-/* Return whether a mark is a reader's, of a put that was resent. */
-static bool may_be_reserved(const uint8_t *mark) {
-    return mark[NODE_ID_SIZE + PUT_ID_SIZE] == SEEN_READ && counter_of(mark) % 2;
-}
-
 /* Remove a writer that sorts before all those with extra dots from the merged clock. */
 static void remove_writer(Merge *merge, size_t index) {
     Buffer *joined = &merge->joined;
@@ -168,17 +163,14 @@ static bool limit_idle_marks(Merge *merge, const Versions *kept) {
     const State *clock = &merge->clock;
     for (size_t count = mark_count(clock); count > MAX_IDLE_MARKS; count--) {
         if (clock->extra_count && read_u32(clock->extra_dots) < count) return false;
-        size_t idle = 0, ordinary = 0, oldest = 0, oldest_ordinary = 0;
+        size_t idle = 0, oldest = 0;
         for (size_t i = 0; i < count; i++) {
             const uint8_t *mark = writer_at(clock, i);
             if (!is_idle(mark, kept)) continue;
             if (!idle++ || counter_of(mark) < counter_of(writer_at(clock, oldest))) oldest = i;
-            if (may_be_reserved(mark)) continue;
-            if (!ordinary++ || counter_of(mark) < counter_of(writer_at(clock, oldest_ordinary)))
-                oldest_ordinary = i;
         }
         if (idle <= MAX_IDLE_MARKS) break;
-        remove_writer(merge, idle - ordinary > RESERVED_MARKS ? oldest : oldest_ordinary);
+        remove_writer(merge, oldest);
     }
     return true;
 }

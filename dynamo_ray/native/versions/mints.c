@@ -18,23 +18,26 @@ static uint8_t *put_field(uint8_t *pos, uint64_t number) {
 
 static uint8_t kind_of(const Row *put) { return put->value.ptr != NULL ? VALUE : TOMBSTONE; }
 
-/* Write a put's kind, TTL and size of the context, which is -1 if it has none. */
+/* Write a put's kind, TTL and size of the context. */
 static Slice write_header(uint8_t header[MAX_HEADER], const Row *put) {
     uint8_t *pos = put_field(put_field(header, kind_of(put)), put->ttl_ms);
-    if (put->context.ptr == NULL) *pos++ = '-';
-    pos = put_field(pos, put->context.ptr == NULL ? 1 : put->context.size);
+    pos = put_field(pos, put->context.size);
     return (Slice){header, (size_t)(pos - header)};
 }
 
 void hash_put_ids(uint8_t out[HASH_LANES][PUT_ID_SIZE], const Row *puts, size_t count) {
     uint8_t headers[HASH_LANES][MAX_HEADER];
     Message messages[HASH_LANES];
-    for (size_t i = 0; i < count; i++) {
+    bool needs_hash = false;
+    for (size_t i = 0; i < count; i++) needs_hash |= ticket_of(&puts[i]) == NULL;
+    for (size_t i = 0; needs_hash && i < count; i++) {
         const Row *put = &puts[i];
         messages[i] =
             (Message){{put->put_id, write_header(headers[i], put), put->context, put->value}};
     }
-    blake2b_16_each(out, NULL, messages, count);
+    if (needs_hash) blake2b_16_each(out, NULL, messages, count);
+    for (size_t i = 0; i < count; i++)
+        if (ticket_of(&puts[i]) != NULL) memcpy(out[i], ticket_of(&puts[i]), PUT_ID_SIZE);
 }
 
 /* ---- deltas */
@@ -99,7 +102,7 @@ bool write_delta(Buffer *out, const NewVersion *version, const State *replaced) 
     write_u32(fields, (uint32_t)writer);
     write_u64(fields + COUNTER_IN_VERSION, version->counter);
     fields[KIND_IN_VERSION] = kind_of(put);
-    write_u64(fields + WALL_IN_VERSION, date_of_write(version->wall_ms, put->context.ptr != NULL));
+    write_u64(fields + WALL_IN_VERSION, version->wall_ms);
     write_u64(fields + EXPIRY_IN_VERSION, version->expiry_ms);
     memcpy(fields + PUT_ID_IN_VERSION, version->stored_id, PUT_ID_SIZE);
     write_u32(fields + LENGTH_IN_VERSION, (uint32_t)put->value.size);

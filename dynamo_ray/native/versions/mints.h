@@ -5,7 +5,7 @@
 #include "node/parser.h"
 #include "versions/versions.h"
 
-/* Compute the ids that the versions of up to HASH_LANES puts store; see `operation_id`. */
+/* Compute the ids that the versions of up to HASH_LANES puts store; see `stored_put_id`. */
 void hash_put_ids(uint8_t out[HASH_LANES][PUT_ID_SIZE], const Row *puts, size_t count);
 
 /* The version that a put adds. */

@@ -20,22 +20,8 @@ bool is_droppable(const State *state, int64_t expired_ms) {
     return expired_ms > 0 && last <= (uint64_t)expired_ms;
 }
 
-static bool includes(const State *state, const State *other) {
-    for (size_t i = 0; i < other->writer_count; i++) {
-        const uint8_t *writer = writer_at(other, i);
-        size_t index = find_writer(state, writer);
-        if (index == state->writer_count) return false;
-        if (counter_of(writer_at(state, index)) < counter_of(writer)) return false;
-    }
-    for (size_t i = 0; i < other->extra_count; i++) {
-        const uint8_t *dot = other->extra_dots + i * EXTRA_DOT_SIZE;
-        if (!covers(state, writer_at(other, read_u32(dot)), read_u64(dot + 4))) return false;
-    }
-    return true;
-}
-
 uint64_t replaced_expiry_ms(const State *held, const State *replaced) {
     if (held == NULL) return replaced->writer_count == 0 ? 0 : NO_END;
     uint64_t last = last_expiry_ms(held);
-    return last && includes(held, replaced) ? last : NO_END;
+    return last && includes(held, replaced, NULL) ? last : NO_END;
 }

@@ -47,6 +47,10 @@ size_t find_writer(const State *state, const uint8_t *writer);
 /* Return whether the clock covers a dot. */
 bool covers(const State *state, const uint8_t *writer, uint64_t counter);
 
+/* Return whether the clock of `state` covers that of `other`. Unless `but` is NULL, the marks and
+ * the dots of the node with that id are left out. */
+bool includes(const State *state, const State *other, const uint8_t *but);
+
 /* Return the latest writer in the version vector that has this prefix, or NULL; see `own_dot`. */
 const uint8_t *own_writer(const State *state, const uint8_t *prefix);
 
@@ -57,9 +61,6 @@ size_t mark_count(const State *state);
 /* Return whether the clock has any mark for a put, or the mark that says that it was replaced. */
 bool has_mark(const State *state, const uint8_t *put_id);
 bool has_replaced_mark(const State *state, const uint8_t *put_id);
-
-/* Return whether the clock has a put's mark of this kind, which is one of the SEEN_ values. */
-bool has_seen_mark(const State *state, const uint8_t *put_id, uint8_t kind);
 
 /* ---- the versions */
 
@@ -92,15 +93,6 @@ static inline uint64_t dot_counter(const Version *version) {
 
 static inline const uint8_t *put_id_of(const Version *version) {
     return version->fields + PUT_ID_IN_VERSION;
-}
-
-/* See `date_of_write` in core/versions/version.py. */
-static inline uint64_t date_of_write(uint64_t wall_ms, bool has_context) {
-    return has_context ? wall_ms | 1 : wall_ms & ~(uint64_t)1;
-}
-
-static inline bool had_context(const Version *version) {
-    return read_u64(version->fields + WALL_IN_VERSION) & 1;
 }
 
 static inline bool is_of_put(const Version *version, const uint8_t *put_id) {

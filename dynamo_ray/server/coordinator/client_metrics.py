@@ -1,8 +1,8 @@
 """A coordinator's metrics of client requests: outcomes per key, and latencies per request.
 
 The fast path keeps its own counts, which `metrics()` adds to those of the slow path. Every reply is
-counted, so a request that the client retries is counted once per attempt. Only a lapsed put is
-not, because that is no sign of a fault.
+counted, so a request that the client retries is counted once per attempt. The read with which a
+put without a context begins counts only if it fails, as a put that was not applied.
 """
 
 from collections import Counter, defaultdict
@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 from dynamo_ray.core.messages.exact import READS, ClientExact, ExactDone, Kind, Operate, Outcome
 from dynamo_ray.core.messages.messages import (
-    LAPSED,
+    ClientClocks,
     ClientGet,
     ClientPut,
     Code,
@@ -90,20 +90,25 @@ class ClientMetrics:
     def _on_reply(
         self, message: Any, began: float, answer: Callable[[Any], Any], client: Any, reply: Any
     ) -> None:
+        if isinstance(message, ClientClocks):
+            answer(reply)
+            ends = (end for _, end in outcomes_of(message, reply) if end not in (OK, DEGRADED))
+            self._outcomes.update(("put", end) for end in ends)
+            return
         took_s = runtime.monotonic() - began
         self._latencies[op_label(message)].observe(took_s)
-        instead, ends = answer(reply), self._outcomes
+        instead, counts = answer(reply), self._outcomes
         self._on_answered(message, client, began, took_s)
         reply = instead if isinstance(instead, Refused) else reply  # the reply was too long to send
         if isinstance(reply, GetDone) and not (reply.failures or reply.degraded):
-            ends["get", OK] += len(reply.states)
+            counts["get", OK] += len(reply.states)
         elif isinstance(reply, PutDone) and not (reply.failures or reply.degraded):
             deletes = message.values.count(None)
-            ends["put", OK] += len(message.values) - deletes
-            ends["delete", OK] += deletes
+            counts["put", OK] += len(message.values) - deletes
+            counts["delete", OK] += deletes
         else:
             for end in outcomes_of(message, reply):
-                ends[end] += 1
+                counts[end] += 1
 
     def on_too_long(self, op: str, key_count: int) -> None:
         """Correct the metrics of the operation `op` after a reply turned out too long to send.
@@ -173,7 +178,7 @@ def outcomes_of(message: Any, reply: Any) -> Iterable[tuple[str, str]]:
     ops = ops_of(message)
     ends = [OK] * len(ops)
     if isinstance(reply, Refused):
-        ends = ["" if reply.text == LAPSED else _outcome(op, reply.code) for op in ops]
+        ends = [_outcome(op, reply.code) for op in ops]
     elif isinstance(reply, ExactDone):
         ends = [_EXACT_OUTCOMES.get(end, FAILED) for end in reply.outcomes]
     elif isinstance(reply, RangeDone):
@@ -184,8 +189,8 @@ def outcomes_of(message: Any, reply: Any) -> Iterable[tuple[str, str]]:
         ends = [DEGRADED if flag else OK for flag in reply.degraded_flags]
     for failure in getattr(reply, "failures", ()):
         row = failure.index
-        ends[row] = "" if failure.text == LAPSED else _outcome(ops[row], failure.code)
-    return [(op, end) for op, end in zip(ops, ends, strict=True) if end]
+        ends[row] = _outcome(ops[row], failure.code)
+    return list(zip(ops, ends, strict=True))
 
 
 def ops_of(message: Any) -> list[str]:

@@ -120,7 +120,6 @@ class EffectRunner:
             effect.timeout_s,
             on_end,
             STRAGGLER_S,
-            effect.mint_by,
         )
 
     def _on_end(self, node: bytes, call: int, answer: Any) -> None:

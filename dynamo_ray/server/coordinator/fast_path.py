@@ -46,6 +46,7 @@ from dynamo_ray.core.coordination.routing import Route, stand_ins_of
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
 from dynamo_ray.core.messages.exact import READS, ClientExact, ExactDone, Operate
 from dynamo_ray.core.messages.messages import (
+    ClientClocks,
     ClientGet,
     ClientPut,
     Code,
@@ -54,7 +55,6 @@ from dynamo_ray.core.messages.messages import (
     Refused,
 )
 from dynamo_ray.core.messages.options import RequestOptions
-from dynamo_ray.core.versions.taking_effect import read_quorum_without_marks
 from dynamo_ray.native import compiled_coordinator
 from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator.activity_driver import Sample, SlowRequest
@@ -89,6 +89,7 @@ MAX_LINGERING = 32 << 20
 RESTART_S = 0.002
 ANSWERS = {
     ClientGet.KIND: GetDone,
+    ClientClocks.KIND: GetDone,
     ClientPut.KIND: PutDone,
     ClientExact.KIND: ExactDone,
     Operate.KIND: ExactDone,
@@ -240,9 +241,7 @@ class CoordinatorFastPath:
             columns = (msgpack.packb(to_fields(message)),)
         else:
             columns = (tuple(message.keys),)
-        weight = compiled.submit(
-            request, columns, kind, options.strict, options.quorum, options.mint_by_ms
-        )
+        weight = compiled.submit(request, columns, kind, options.strict, options.quorum)
         if weight:
             machine.on_submitted(request, weight, reads)
         self.end()
@@ -433,7 +432,8 @@ class CoordinatorFastPath:
         try:
             connection.reply_frame(done)
         except FrameError as error:
-            self._server.answers.on_too_long(OPERATIONS[request.kind], keys)
+            if request.kind in OPERATIONS:
+                self._server.answers.on_too_long(OPERATIONS[request.kind], keys)
             request.to(Refused(Code.TOO_LONG, str(error)))
 
     def _sent_calls(self, messages: list[Message]) -> SentCalls:
@@ -547,8 +547,6 @@ class CoordinatorFastPath:
         compiled.set_routes(
             tuple(routing.ring.route_keys_of(range(routing.ring.partitions))), routes
         )
-        compiled.unmarked_quorum = read_quorum_without_marks(routing.settings.n)
-        compiled.remember_ms = int(routing.settings.times.remember_s * 1000)
         compiled.exact_quorum = routing.settings.n // 2 + 1
         compiled.min_timeout_to_wait_s = MIN_TICKS_TO_WAIT * routing.settings.times.tick_s
         compiled.digest_above = routing.digest_above
@@ -559,7 +557,7 @@ class CoordinatorFastPath:
         distance_s = self._server.coordinator.hedging.lateness.distance_s(node)
         inline = None if connection is None else connection.inline
         rank = self._server.coordinator.routing.ranks.get(node, 0)
-        self._compiled.connect(index, connection, distance_s, inline, rank)
+        self._compiled.connect(index, connection, distance_s, inline, rank, node)
 
     def _encode_route(
         self, route: Route, epoch: bytes

@@ -14,6 +14,7 @@ from dynamo_ray.core.coordination.steps import HOLD_S, TraceRecorder
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
 from dynamo_ray.core.messages.exact import ClientExact
 from dynamo_ray.core.messages.messages import (
+    ClientClocks,
     ClientGet,
     ClientPut,
     ClientTraced,
@@ -26,7 +27,7 @@ from dynamo_ray.server.coordinator.client_metrics import ClientMetrics
 from dynamo_ray.server.member_server import MemberServer
 from dynamo_ray.wire.options import ignore
 
-KINDS = frozenset({ClientPut.KIND, ClientGet.KIND, ClientExact.KIND})
+KINDS = frozenset({ClientPut.KIND, ClientGet.KIND, ClientClocks.KIND, ClientExact.KIND})
 
 
 def ask_traced(

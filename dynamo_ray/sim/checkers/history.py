@@ -13,7 +13,6 @@ from dynamo_ray.core.versions.version import (
     Kind,
     State,
     Version,
-    had_context,
     is_expired,
     purged,
     value_hash,
@@ -225,16 +224,10 @@ class History:
         if len(new) != 1:
             self.violation("mint", at, f"{node} minted {len(new)} dots for {key!r}, expected 1")
             return None
-        is_second = write.context is None and context is not None
-        is_marked = new[0].put_id in marked_puts(decode(after).clock)
-        if context is None and is_marked and had_context(new[0]):  # a resend that spares all
-            context = CONCURRENT
-        elif is_second and new[0].put_id != stored_put_id(put_id, write.value, None, write.ttl_ms):
-            write, is_second = self._second_put(write, context or b""), False
         minted = MintEvent(new[0].dot, write.number, key, node, at, context, before, after)
         self.mints.append(minted)
         self.by_dot.setdefault((key, minted.dot), write.number)
-        if write.number in self.known_at.get((node, key), ()) and not is_second:
+        if write.number in self.known_at.get((node, key), ()):
             self.violation(
                 "retry", at, f"{node} minted write {write.number} again after logging it"
             )

@@ -1,0 +1,69 @@
+"""The read with which a put without a context begins: a get of clocks, without values or repair.
+
+It asks like any get, but needs W owners, so that it has seen every write that shares an owner with
+the put. With fewer it is degraded, and an absent key is then no error, because the put must go on.
+
+The put's context is the answer of one node that has seen all that the others have, and the put gets
+that node's ticket (core/versions/tickets.py). If there is no such node, the context is the join of
+all answers, and the put has no ticket. Racing puts need tickets of the same node, so the read also
+waits for the owner that will mint, until that is late.
+
+A healthy read runs in C (native/coordinator/clocks.c).
+"""
+
+from dynamo_ray.core.coordination.get import Get, merge_columns
+from dynamo_ray.core.coordination.routing import Route
+from dynamo_ray.core.messages.effects import Done, GetOutcome, OperationEffect
+from dynamo_ray.core.messages.messages import Code, Fetch, Fetched
+from dynamo_ray.core.versions.tickets import has_seen_all, tickets_from
+
+
+class ClockRead(Get):
+    """The state machine for a batch of keys with the same preference list. Its answer closes it."""
+
+    def __init__(self, fetch: Fetch, route: Route, w: int, strict: bool, minter: bytes) -> None:
+        super().__init__(fetch, route, w, strict)
+        self._fetch = fetch
+        self.minter = minter
+        self._is_minter_late = False
+        self._tickets: dict[bytes, bytes] = {}  # each node's first
+
+    def on_fetched(self, node: bytes, fetched: Fetched) -> list[OperationEffect]:
+        if fetched.ticket:
+            self._tickets.setdefault(node, fetched.ticket)
+        return super().on_fetched(node, fetched)
+
+    def on_late(self, node: bytes) -> list[OperationEffect]:
+        self._is_minter_late |= node == self.minter
+        return self._check()
+
+    def on_removed(self, nodes: frozenset[bytes]) -> list[OperationEffect]:
+        self._tickets = {node: one for node, one in self._tickets.items() if node not in nodes}
+        return super().on_removed(nodes)
+
+    def _is_waiting(self) -> bool:
+        awaits_minter = (
+            not self._is_minter_late and self.minter in self._pending - self._not_awaited
+        )
+        return awaits_minter or super()._is_waiting()
+
+    def _finish(self, in_time: bool = True) -> list[OperationEffect]:
+        degraded, failure = len(self._counted) < self._r, self._failure(in_time)
+        self._pending.clear()
+        if degraded and (self._strict or failure[0] == Code.OVERLOADED):
+            return self._give_up(*failure)
+        self.answered = self.closed = True
+        owners, count = self._route.owners, len(self._fetch.keys)
+        nodes = [one for one in (*owners, *self._answers) if degraded or one in owners]
+        nodes = sorted(self._answers.keys() & nodes, key=[self.minter, *nodes].index)
+        joined = merge_columns([self._answers[node] for node in nodes] or [[None] * count])
+        clocks, tickets = list(joined), list[bytes | None]([None] * count)
+        for node in filter(self._tickets.__contains__, nodes):
+            if None not in tickets:
+                break
+            whole = node if node in self._counted else None
+            offers = zip(self._answers[node], tickets_from(self._tickets[node], count), strict=True)
+            for row, (clock, ticket) in enumerate(offers):
+                if tickets[row] is None and has_seen_all(clock, joined[row], whole):
+                    clocks[row], tickets[row] = clock, ticket
+        return [Done(GetOutcome(clocks, degraded, (), tickets))]
