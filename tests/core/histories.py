@@ -21,6 +21,7 @@ from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.clock import Clock, Dot, writer_id
 from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.core.versions.mint import CONCURRENT, VersionBody, mint
+from dynamo_ray.core.versions.tickets import ticket_of
 from dynamo_ray.core.versions.version import (
     Kind,
     State,
@@ -74,6 +75,15 @@ def seen(*dots: Dot) -> bytes:
     return encode_clock(found)
 
 
+def read_of(held):
+    """Return the context with which a put replaces all of the state `held`, which may be None."""
+    return clock_of(held) if held else CONCURRENT
+
+
+def ticket(number, issuer="a"):
+    return ticket_of(node_id(issuer) + incarnation(1), number)
+
+
 def body(payload: bytes | None, put_id: bytes = b"", expiry_ms: int = 0) -> VersionBody:
     """Return the body of a put, or of a delete if `payload` is None."""
     kind = Kind.TOMBSTONE if payload is None else Kind.VALUE
@@ -122,7 +132,7 @@ class History:
     twins: dict[str, TwinNode] = field(default_factory=dict)
     contexts: list[tuple[bytes, Seen]] = field(default_factory=list)
     states: list[tuple[bytes, TwinNode]] = field(default_factory=list)
-    mints: list[tuple[bytes | None, Dot, bytes | None, VersionBody]] = field(default_factory=list)
+    mints: list[tuple[bytes | None, Dot, bytes, VersionBody]] = field(default_factory=list)
     runs: int = 0
 
     def __post_init__(self) -> None:
@@ -138,9 +148,9 @@ class History:
         return self
 
     def put(self, node: str, which: int | None, payload: bytes | None) -> None:
-        """Mint a put at `node` with the earlier context number `which`, or with none if None."""
+        """Mint a put at `node` with the earlier context number `which`, or the node's clock."""
         held, twin = self.held[node], self.twins[node]
-        context, saw = (None, twin.seen()) if which is None else self._context(which)
+        context, saw = (read_of(held), twin.seen()) if which is None else self._context(which)
         if payload is None and context == CONCURRENT:
             saw = twin.live() & {one for _, one, _, x in self.mints if x.kind == Kind.TOMBSTONE}
         at = self.dots[node].next_dot(KEY, held)
@@ -148,7 +158,7 @@ class History:
         what = body(payload, b"put %d" % len(self.mints))
         self.mints.append((held, at, context, what))
         minted = mint(held, at, context, what)
-        self.dots[node].on_minted(KEY, at, minted.state, context is not None)
+        self.dots[node].on_minted(KEY, at, minted.state)
         self.past[at] = saw
         twin.known |= {at}
         self.contexts.append((minted.context, saw | {at}))

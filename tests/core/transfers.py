@@ -30,6 +30,7 @@ from dynamo_ray.core.messages.messages import Merge, Mint
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings, Times
+from dynamo_ray.core.versions.mint import CONCURRENT
 from tests.core.histories import dot, incarnation, node_id, placement, state, version
 
 A, B, C, D = map(node_id, "abcd")
@@ -135,7 +136,9 @@ class World:
 
     def put(self, node: bytes, key: bytes, partition: int = 0) -> Any:
         """Mint a value at a node."""
-        return self.ask(node, Mint([key], [partition], [b"v"], [None], [key.ljust(16)], [0], b""))
+        return self.ask(
+            node, Mint([key], [partition], [b"v"], [CONCURRENT], [key.ljust(16)], [0], b"")
+        )
 
     def merge(self, node: bytes, key: bytes, held: bytes) -> Any:
         return self.ask(node, Merge([key], [0], [held]))

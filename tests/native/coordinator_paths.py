@@ -314,4 +314,4 @@ def puts(*sizes: int, key: bytes = b"key") -> ClientPut:
     count = len(sizes)
     keys = tuple(key + b"+" * i for i in range(count))
     ids, values = tuple(bytes([i]) * 16 for i in range(count)), tuple(b"v" * one for one in sizes)
-    return ClientPut(keys, values, (None,) * count, ids, (0,) * count)
+    return ClientPut(keys, values, (b"",) * count, ids, (0,) * count)

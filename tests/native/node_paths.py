@@ -16,6 +16,7 @@ from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.replica.unpersisted import Changes
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.deltas import is_delta
+from dynamo_ray.core.versions.mint import CONCURRENT
 from dynamo_ray.core.versions.version import clock_of
 from dynamo_ray.native import module, new_map
 from dynamo_ray.native.node_path import compiled_node
@@ -24,7 +25,7 @@ from dynamo_ray.storage.codec import Columns, encode_columns
 from dynamo_ray.storage.frames import BATCH, DELTAS
 from dynamo_ray.storage.frames import frame as frame_of_log
 from dynamo_ray.wire.frames import HEADER_BYTES, FrameReader, pack
-from tests.core.histories import placement
+from tests.core.histories import placement, read_of, ticket
 
 compiled = pytest.mark.skipif(module() is None, reason="the C library is not built")
 
@@ -150,7 +151,7 @@ def history(seed: int, other: Served, held: Served, length: int) -> Iterator[byt
     ids = [rng.randbytes(16) for _ in range(50)]
     values = [rng.randbytes(rng.choice((0, 1, 100, 300, 5000, 20_000))) for _ in range(20)]
     states: dict[bytes, list[bytes]] = {}
-    contexts = [b""]
+    contexts = [b"", CONCURRENT]
     for call in range(1, 2 * length, 2):
         some = rng.choices(keys, k=rng.choice((1, 1, 1, 2, 5, 40)))
         at = dict(zip(some, partitions_of(some, SETTINGS.partitions), strict=True))
@@ -158,16 +159,17 @@ def history(seed: int, other: Served, held: Served, length: int) -> Iterator[byt
         some = [key for key in some if RING.epoch_of(at[key]) == route]
         where, stand_in = [at[key] for key in some], rng.random() < 0.03 * (seed % 2)
         hint_for, what, is_plain = NODES[2] * stand_in, rng.random(), rng.random() < 0.7
-        message: Any = Fetch(some, where)
+        message: Any = Fetch(some, where, only_clocks=rng.random() < 0.3)
         if what < 0.5:
             message = Mint(
                 some,
                 where,
                 [None if not is_plain and rng.random() < 0.2 else rng.choice(values)
                  for _ in some],
-                [None if is_plain or rng.random() < 0.5 else rng.choice(contexts)
-                 for _ in some],
-                [rng.choice(ids) if rng.random() < 0.2 else rng.randbytes(16)
+                [read_of(held.maps[at[key]].get(key)) if is_plain or rng.random() < 0.5
+                 else rng.choice(contexts) for key in some],
+                [(rng.choice(ids) if rng.random() < 0.2 else rng.randbytes(16))
+                 + (ticket(100 * call + rng.randrange(2000)) if rng.random() < 0.7 else b"")
                  for _ in some],
                 [0 if is_plain or rng.random() < 0.8 else 5000 for _ in some],
                 hint_for,
@@ -196,6 +198,9 @@ def of_one_route(count: int) -> tuple[list[bytes], list[int]]:
     return [key for key, _ in some], [at for _, at in some]
 
 
-def mint_of(keys: list[bytes], partitions: list[int], value: bytes) -> Mint:
+def mint_of(keys, partitions, value, at=None):
+    """Return puts that replace what the node `at` holds now, or else nothing."""
     ids = [random.Random(key + value).randbytes(16) for key in keys]
-    return Mint(keys, partitions, [value] * len(keys), [None] * len(keys), ids, [0] * len(keys))
+    rows = zip(keys, partitions, strict=True)
+    contexts = [read_of(at and at.maps[partition].get(key)) for key, partition in rows]
+    return Mint(keys, partitions, [value] * len(keys), contexts, ids, [0] * len(keys))

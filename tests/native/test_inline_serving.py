@@ -9,6 +9,7 @@ import sys
 import time
 from contextlib import ExitStack
 from dataclasses import replace
+from itertools import count
 
 import pytest
 import uvloop
@@ -21,6 +22,7 @@ from dynamo_ray.core.messages.messages import Code, Fetch, Fetched, Mint, Minted
 from dynamo_ray.core.node.fast_path import FastPathHooks
 from dynamo_ray.core.replica.forest import MerkleForest
 from dynamo_ray.core.settings import Limits, Settings
+from dynamo_ray.core.versions.mint import CONCURRENT
 from dynamo_ray.core.versions.version import decode
 from dynamo_ray.native import has_poller
 from dynamo_ray.server.coordinator.late_requests import LateRequests
@@ -33,6 +35,7 @@ from dynamo_ray.wire.event_loop import InlineLoop, new_event_loop
 from dynamo_ray.wire.frames import PING, FrameReader, pack
 from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import peer_credentials
+from tests.core.histories import ticket
 from tests.native.inline_servers import _plain_disks as _plain_disks  # a fixture
 from tests.native.inline_servers import counting, file_size_limit
 from tests.support.loopback import HOST, Loopback, until
@@ -46,6 +49,7 @@ pytestmark = [
 WRITTEN = Settings(durability="written")  # the C code appends only if no fsync must follow
 SINGLE = replace(WRITTEN, n=1, r=1, w=1, partitions=4)
 MINT_MS = 2000
+TICKETS = count(1)
 
 
 def inline_server():
@@ -74,14 +78,16 @@ class Peer:
         return from_fields(*await self.connection.request(message.KIND, fields, 20))
 
     async def mint(self, key, value):
-        return await self.ask(Mint([key], [partition_of(key, 4)], [value], [None], [put_id()], [0]))
+        return await self.ask(mint_of(key, value))
 
     async def fetch(self, key):
         return await self.ask(Fetch([key], [partition_of(key, 4)]))
 
 
-def put_id():
-    return int(time.time() * 1000).to_bytes(6, "big") + os.urandom(10)
+def mint_of(key, value):
+    """Return a put whose ticket lets it replace all earlier ones."""
+    put_id = int(time.time() * 1000).to_bytes(6, "big") + os.urandom(10) + ticket(next(TICKETS))
+    return Mint([key], [partition_of(key, 4)], [value], [CONCURRENT], [put_id], [0])
 
 
 def test_event_loop_is_uvloop_when_the_c_extension_is_disabled(monkeypatch):
@@ -126,7 +132,7 @@ def test_requests_served_in_c_are_counted_logged_and_recovered(tmp_path, monkeyp
                     found = await client.get(b"%d" % (number % 100), r=3)
                     assert (found.value, found.context) == (b"%d" % number, written.context)
             assert len(appends) < 450 and len(reported) < 300, "most need no Python"
-            assert coordinator.requests - before == 600
+            assert coordinator.requests - before == 900
             assert coordinator.coordinator.missed.reads == 300
             assert coordinator.in_flight == coordinator.coordinator._limit.in_progress == 0
             assert coordinator._fast_path.stats()[0][0] == 300
@@ -455,7 +461,7 @@ def exchange_in_pieces(peer, key, values, pause_s):
     epoch = peer.node.ring.epochs[partition_of(key, 4)]
     frames = []
     for number, value in enumerate(values):
-        mint = Mint([key], [partition_of(key, 4)], [value], [None], [put_id()], [0])
+        mint = mint_of(key, value)
         expires_ms = peer.connection.remote_expiry(10_000)
         frames.append(pack((1001 + 2 * number, Mint.KIND, expires_ms, epoch, *to_fields(mint))))
     with socket.socket(fileno=os.dup(peer.connection._fd)) as plain:

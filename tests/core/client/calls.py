@@ -23,8 +23,6 @@ class Sent(NamedTuple):
 class Played:
     """A call to coordinators that are tried by name. Each event returns what follows from it."""
 
-    waits_out = State.PAUSED, State.HOLDING
-
     def __init__(self, message, names, timeout_s=60.0, is_update=False):
         self.now, self.pending, self.cancelled, self.partial = 0.0, [], set(), []
         self.all = [*map(Named, names)]
@@ -69,11 +67,11 @@ class Played:
     def _shown(self, effects):
         began, out = self.now, []
         self.call.check_invariants(self.now)
-        while self.call.state in self.waits_out:
+        while self.call.state is State.PAUSED:
             self.now = self.call.wake_at
             effects += self.call.on_wake((), self.now)
             self.call.check_invariants(self.now)
-            is_waiting = self.call.state in self.waits_out
+            is_waiting = self.call.state is State.PAUSED
             assert not is_waiting or self.call.wake_at > self.now, "its driver would spin"
         for one in effects:
             if isinstance(one, Attempt):

@@ -21,7 +21,7 @@ def put_of(w: int = 0, strict: bool = False, **columns: Any) -> ClientPut:
     count = len(columns["keys"])
     defaults: dict[str, Any] = {
         "values": [b"v"] * count,
-        "contexts": [None] * count,
+        "contexts": [b""] * count,
         "put_ids": [bytes([i]) * 16 for i in range(count)],
         "ttls_ms": [0] * count,
     }

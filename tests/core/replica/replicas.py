@@ -5,8 +5,8 @@ from typing import Any
 from dynamo_ray.core.messages.messages import Merge, Mint, Minted
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
-from dynamo_ray.core.versions.version import clock_of
-from tests.core.histories import incarnation, node_id
+from dynamo_ray.core.versions.mint import CONCURRENT
+from tests.core.histories import incarnation, node_id, read_of
 
 A, B, C = node_id("a"), node_id("b"), node_id("c")
 NOW = 1_000
@@ -25,7 +25,7 @@ def replica(
 def mint(
     key: bytes,
     value: bytes | None,
-    context: bytes | None = None,
+    context: bytes = CONCURRENT,
     put_id: bytes = b"1",
     hint_for: bytes = b"",
     partition: int = OWNED,
@@ -45,14 +45,14 @@ def minted(effects: list[Any]) -> Minted:
     """Return the Minted answer among the effects, with any omitted contexts filled in."""
     message = effects[-1].message
     assert isinstance(message, Minted), message
-    contexts = message.contexts or [clock_of(state) for state in message.states]
-    return Minted(list(message.states), list(contexts), list(message.codes))
+    return Minted(list(message.states), list(message.clocks), list(message.codes))
 
 
-def put(node: Replica, *args: Any, **options: Any) -> bytes:
-    """Mint a put, persist it immediately, and return the key's new state."""
-    message = mint(*args, **options)
-    effects = node.on_mint("put", message, NOW)
+def put(node, key, value, context=None, *args, **options):
+    """Mint and persist a put, which by default replaces all. Return the key's new state."""
+    states = node.maps[options.get("partition", OWNED)]
+    context = read_of(states.get(key)) if context is None else context
+    effects = node.on_mint("put", mint(key, value, context, *args, **options), NOW)
     node.on_persisted(node.queue.last)
     assert minted(effects).states[0] is not None
-    return node.maps[message.partitions[0]][message.keys[0]]
+    return states[key]

@@ -21,7 +21,7 @@ from dynamo_ray.core.versions.duplicate_puts import (
 )
 from dynamo_ray.core.versions.garbage import is_live
 from dynamo_ray.core.versions.merge import merge
-from dynamo_ray.core.versions.mint import mint, stored_put_id
+from dynamo_ray.core.versions.mint import CONCURRENT, mint, stored_put_id
 from dynamo_ray.core.versions.pruning import idle_writers, without_writers
 from dynamo_ray.core.versions.restoring import live_versions
 from dynamo_ray.core.versions.version import Kind, clock_of, decode
@@ -31,7 +31,7 @@ from tests.core.replica.replicas import OWNED, A, B, C, merge_of, minted, put, r
 
 NOW_MS = 1_800_000_000_000
 PUT = NOW_MS.to_bytes(6, "big") + b"chance...."
-STORED = stored_put_id(PUT, b"old", None, 0)
+STORED = stored_put_id(PUT, b"old", CONCURRENT, 0)
 MARK = mark_of(PUT, STORED)
 
 
@@ -179,7 +179,7 @@ def test_replicas_that_applied_the_same_put_separately_converge_when_merged_repe
 
 
 def again(value: bytes = b"old", put_id: bytes = PUT) -> Mint:
-    return Mint([b"k"], [OWNED], [value], [None], [put_id], [0], again=True)
+    return Mint([b"k"], [OWNED], [value], [CONCURRENT], [put_id], [0], again=True)
 
 
 def test_retried_put_is_recorded_in_the_keys_vector_clock_for_deduplication() -> None:
@@ -230,7 +230,7 @@ def test_put_applied_twice_does_not_reappear_after_an_overwrite_at_a_fallback_re
 
 
 def test_causal_context_stays_bounded_over_successive_puts_at_a_fallback_replica() -> None:
-    stand_in, context = replica(A, owned=()), None
+    stand_in, context = replica(A, owned=()), CONCURRENT
     for i in range(3 * MAX_IDLE_MARKS):
         put_id = (NOW_MS + i).to_bytes(6, "big") + b"chance...."
         message = Mint([b"k"], [OWNED], [b"%d" % i], [context], [put_id], [0], B)
