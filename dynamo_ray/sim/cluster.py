@@ -9,7 +9,7 @@ from typing import Any
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member, partition_of
 from dynamo_ray.core.membership.slots import placed
-from dynamo_ray.core.messages.messages import Merge, Merged, PutDone
+from dynamo_ray.core.messages.messages import Merge, Merged, Mint, Minted
 from dynamo_ray.core.messages.ranges import ClientRange
 from dynamo_ray.server.coordinator.embedded import EmbeddedChannel
 from dynamo_ray.server.coordinator.server import CoordinatorServer
@@ -21,7 +21,6 @@ from dynamo_ray.sim.checkers.witness import DURABLE_KINDS, Witness, witness_of
 from dynamo_ray.sim.faults.operator import Operator
 from dynamo_ray.sim.faults.periods import FaultPeriods
 from dynamo_ray.sim.faults.rolling_restart import RollingRestart
-from dynamo_ray.sim.faults.schedule import SURVIVOR
 from dynamo_ray.sim.hosts import Hosts, NodeHost
 from dynamo_ray.sim.network import NAMES, WatchedNetwork, WatchedStream, WireFrame
 from dynamo_ray.sim.plan import Plan
@@ -190,12 +189,13 @@ class SimCluster(Hosts):
     def on_sent(self, stream: WatchedStream, frame: WireFrame) -> None:
         request = stream.requests.pop(frame.call, None)
         if request is not None:
-            witness_of(self.node(stream.host)).check_reply(request, frame.message)
+            witness, reply = witness_of(self.node(stream.host)), frame.message
+            witness.check_reply(request, reply)
+            if isinstance(request, Mint) and isinstance(reply, Minted):
+                witness.record_overtaken(request, reply)
             if isinstance(request, Merge) and request.durable and frame.kind == Merged.KIND:
                 if isinstance(sender := self.members.get(stream.other.host), NodeHost):
                     witness_of(sender).delivered_to |= dict.fromkeys(request.keys, stream.host)
-        if frame.kind == PutDone.KIND and self.plan.episodes and frame.message.unfinished:
-            self.fire_event(*SURVIVOR)
         if frame.kind == ClientRange.KIND:
             self.requested_at[stream.host] = self.now_us
         if self.on_message is not None:

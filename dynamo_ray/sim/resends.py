@@ -25,7 +25,7 @@ from dynamo_ray.sim.virtual.patching import Patches
 COORDINATOR_WAYS = (
     *("mint hedge", "next minter", "dropped mint", "refused keys", "overdue node"),
     *("stand-in", "needed copy", "reassigned stand-in", "deferred copy", "skipped owner"),
-    *("marked version", "reported state", "late copies"),
+    *("marked version", "late copies"),
     *("reroute", "split", "restart", "removed owner"),
     *("read at stand-ins", "values after digest", "delayed repair"),
     *("exact hedge", "overdue proposer", "next proposer", "exact reroute", "another pass"),
@@ -75,8 +75,6 @@ SENDERS: tuple[tuple[type, str, Way], ...] = (
     (Put, "retry_deferred", _after_tick),
     (Put, "_send_to_skipped", "skipped owner"),
     (Put, "_first_minted", _to_minter),
-    (Put, "_on_quorum", "reported state"),
-    (Put, "on_merged", "reported state"),
     (Put, "on_removed", "removed owner"),
     (Get, "start", FIRST),
     (Get, "_repair", FIRST),

@@ -1,14 +1,15 @@
 """The history of a simulated run: client operations, and the versions that nodes create and log."""
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import NamedTuple
 
 from dynamo_ray.core.versions.clock import Clock, Dot
-from dynamo_ray.core.versions.duplicate_puts import marked_puts
-from dynamo_ray.core.versions.mint import CONCURRENT, stored_put_id
+from dynamo_ray.core.versions.duplicate_puts import without_marks
+from dynamo_ray.core.versions.mint import CONCURRENT, PUT_ID_BYTES
 from dynamo_ray.core.versions.self_contained import last_expiry_ms
+from dynamo_ray.core.versions.tickets import ISSUER_BYTES
 from dynamo_ray.core.versions.version import (
     Kind,
     State,
@@ -41,6 +42,22 @@ def _covers_any(clocks: list[Clock], dots: list[Dot]) -> bool:
     return any(clock.covers(dot) for clock in clocks for dot in dots)
 
 
+def _has_replaced(state: State, context: bytes) -> bool:
+    """Return whether all that `context` covers is already replaced in `state`."""
+    clock = decode(context).clock
+    is_left = any(clock.covers(version.dot) for version in state.versions)
+    return state.clock.includes(without_marks(clock)) and not is_left
+
+
+class ClockRead(NamedTuple):
+    """The read with which a write without a context has begun. `ticket` may be empty."""
+
+    ended: int
+    context: bytes
+    ticket: bytes = b""
+    degraded: bool = False
+
+
 @dataclass(slots=True)
 class Write:
     number: int
@@ -57,10 +74,17 @@ class Write:
     outcome: str = OPEN
     token: bytes | None = None
     attempts: int = 1
-    first: int = 0
-    """For a client's second put (rule overwrites), the number of the write that it finishes."""
+    read: ClockRead | None = None
     degraded: bool | None = None
     error: str = ""
+
+    @property
+    def sent_context(self) -> bytes | None:
+        return self.read.context if self.read else self.context
+
+    @property
+    def ticket(self) -> bytes:
+        return self.read.ticket if self.read else b""
 
 
 @dataclass(slots=True)
@@ -87,9 +111,11 @@ class MintEvent(NamedTuple):
     key: bytes
     node: str
     at: int
-    context: bytes | None
+    context: bytes
     before: bytes | None
     after: bytes
+    rivals: tuple[Dot, ...] = ()
+    """The versions that the put must replace although it has not read them (rule overwrites)."""
 
     @property
     def replaced(self) -> tuple[Dot, ...]:
@@ -174,8 +200,10 @@ class History:
     has_all_mints: bool = True
     """False if the mints are inferred from replies, which may have shown only one duplicate."""
     by_put_id: dict[tuple[bytes, bytes], Write] = field(default_factory=dict)
-    second_puts: dict[tuple[int, bytes], Write] = field(default_factory=dict)
+    by_number: dict[int, Write] = field(default_factory=dict)
     by_dot: dict[tuple[bytes, Dot], int] = field(default_factory=dict)
+    overtaken: dict[bytes, dict[int, list[Dot]]] = field(default_factory=dict)
+    """For each key and write, the versions of the rivals that a node has let stand for it."""
     states: dict[bytes, list[LogEvent]] = field(default_factory=dict)
     known_at: dict[tuple[str, bytes], set[int]] = field(default_factory=dict)
     forgotten: dict[int, list[int]] = field(default_factory=dict)
@@ -195,7 +223,15 @@ class History:
 
     def add_write(self, write: Write) -> None:
         self.writes.append(write)
-        self.by_put_id[write.key, write.put_id] = write
+        self.by_put_id[write.key, write.put_id] = self.by_number[write.number] = write
+
+    def on_clock_read(self, key: bytes, put_id: bytes, read: ClockRead) -> None:
+        """Record what a write without a context has read, which fixes what it may replace."""
+        write = self.by_put_id.get((key, put_id))
+        if write is not None and write.context is None:
+            if write.read is not None:
+                self.violation("replaces", read.ended, f"write {write.number} has read twice")
+            write.read = read
 
     def on_minted(
         self,
@@ -203,7 +239,7 @@ class History:
         at: int,
         key: bytes,
         put_id: bytes,
-        context: bytes | None,
+        context: bytes,
         before: bytes | None,
         after: bytes | None,
     ) -> MintEvent | None:
@@ -217,14 +253,21 @@ class History:
         seen = decode(before) if before is not None else State()
         old = {version.dot for version in seen.versions}
         new = [v for v in decode(after).versions if v.dot not in old]
-        write = self.by_put_id.get((key, put_id))
+        write = self.by_put_id.get((key, put_id[:PUT_ID_BYTES]))
         if write is None:
             self.violation("mint", at, f"{node} minted a put of {key!r} that no client sent")
             return None
         if len(new) != 1:
             self.violation("mint", at, f"{node} minted {len(new)} dots for {key!r}, expected 1")
             return None
-        minted = MintEvent(new[0].dot, write.number, key, node, at, context, before, after)
+        earlier, later = self._rivals(write, context, seen)
+        if later and _has_replaced(seen, context):
+            text = f"{node} minted write {write.number}, though it held a rival that read later"
+            self.violation("rivals", at, text)
+        rivals = () if later else tuple(earlier)
+        for dot in rivals:
+            self._check_order(at, self.by_number[self.by_dot[key, dot]], write)
+        minted = MintEvent(new[0].dot, write.number, key, node, at, context, before, after, rivals)
         self.mints.append(minted)
         self.by_dot.setdefault((key, minted.dot), write.number)
         if write.number in self.known_at.get((node, key), ()):
@@ -235,16 +278,44 @@ class History:
         self._check_self_contained(minted)
         return minted
 
-    def _second_put(self, first: Write, context: bytes) -> Write:
-        """Return the record of the put with `context` by which a client finishes `first`.
+    def on_overtaken(
+        self, node: str, at: int, key: bytes, put_id: bytes, context: bytes, held: bytes
+    ) -> None:
+        """Record that `node` has answered a put with the state `held`, and given it no version."""
+        if (write := self.by_put_id.get((key, put_id[:PUT_ID_BYTES]))) is None:
+            return
+        state, clock = decode(held), decode(context).clock
+        _, later = self._rivals(write, context, state)
+        if not later:
+            text = f"{node} dropped write {write.number}, though it held no rival that read later"
+            self.violation("rivals", at, text)
+        if any(clock.covers(version.dot) for version in state.versions):
+            text = f"{node} dropped write {write.number}, but kept a version that it had read"
+            self.violation("rivals", at, text)
+        for dot in later:
+            self._check_order(at, write, self.by_number[self.by_dot[key, dot]])
+        self.overtaken.setdefault(key, {}).setdefault(write.number, []).extend(later)
 
-        That is a write of its own if it has a new id, as it does once `first` is replaced.
+    def _rivals(self, write: Write, context: bytes, held: State) -> tuple[list[Dot], list[Dot]]:
+        """Return the unread versions in `held` whose writes have a ticket from `write`'s issuer.
+
+        The first list has those with an earlier ticket, the second those with a later one.
         """
-        if (first.number, context) not in self.second_puts:
-            number = -1 - len(self.second_puts)
-            second = replace(first, number=number, outcome=OPEN, token=None, first=first.number)
-            self.second_puts[first.number, context] = second
-        return self.second_puts[first.number, context]
+        earlier: list[Dot] = []
+        later: list[Dot] = []
+        for dot in (version.dot for version in held.versions) if write.ticket else ():
+            other = self.by_number.get(self.by_dot.get((write.key, dot), 0), write)
+            is_rival = other is not write and other.ticket.startswith(write.ticket[:ISSUER_BYTES])
+            if is_rival and not decode(context).clock.covers(dot):
+                (later if other.ticket > write.ticket else earlier).append(dot)
+        return earlier, later
+
+    def _check_order(self, at: int, loser: Write, winner: Write) -> None:
+        """Check that the tickets of two rivals agree with the order of their calls."""
+        assert winner.read is not None
+        if winner.read.ended < loser.invoked:
+            text = f"write {winner.number} beat write {loser.number}, which began after it had read"
+            self.violation("rivals", at, text)
 
     def on_logged(
         self, node: str, at: int, key: bytes, state: bytes, recovers: bool = True
@@ -256,7 +327,7 @@ class History:
         """
         if self.lost and recovers:
             # A write that counted as lost may still have been in flight to this node.
-            dots, clocks = self._dots_of(key), self._accounted_for(key, [state])
+            dots, clocks = self._standing_for(key), self._accounted_for(key, [state])
             self.lost -= {
                 number for number in self.lost if _covers_any(clocks, dots.get(number, []))
             }
@@ -336,7 +407,7 @@ class History:
         if copies.count(None) == len(copies):
             before += [decode(one.before).clock for one in self.reaped.get(key, ())]
         has_forgotten = False
-        for number, dots in self._dots_of(key).items():
+        for number, dots in self._standing_for(key).items():
             if not _covers_any(before, dots) or _covers_any([after], dots):
                 continue
             has_forgotten = True
@@ -367,7 +438,7 @@ class History:
         This can happen with W = 1, if a node acknowledges a write before it learns that it was
         replaced. `states` are the key's states on the nodes that were not replaced.
         """
-        dots = self._dots_of(write.key).get(write.number, [])
+        dots = self._standing_for(write.key).get(write.number, [])
         if write.w == 1 and not _covers_any(self._accounted_for(write.key, states), dots):
             self.forgotten.setdefault(write.number, []).append(at)
             self.unowned.setdefault(write.number, at)
@@ -385,6 +456,13 @@ class History:
         for (of, dot), number in self.by_dot.items():
             if of == key:
                 found.setdefault(number, []).append(dot)
+        return found
+
+    def _standing_for(self, key: bytes) -> dict[int, list[Dot]]:
+        """Return each write's own versions, and those of the rivals that have overtaken it."""
+        found = self._dots_of(key)
+        for number, dots in self.overtaken.get(key, {}).items():
+            found.setdefault(number, []).extend(dots)
         return found
 
     def clear_known(self, node: str) -> None:
@@ -409,7 +487,7 @@ class History:
         # A delete is exempt if its tombstone was removed before a late acknowledgement arrived,
         # because removal requires that all owners held the tombstone (rule joint-removal).
         clocks = [decode(state).clock for state in states if state is not None]
-        dots = self._dots_of(write.key).get(write.number, [])
+        dots = self._standing_for(write.key).get(write.number, [])
         copies = max((sum(c.covers(dot) for c in clocks) for dot in dots), default=0)
         gone = [decode(one.before) for one in self.reaped.get(write.key, ()) if one.after is None]
         is_reaped = any(v.dot in dots for state in gone for v in state.versions)
@@ -434,9 +512,7 @@ class History:
         `minted` is the record of the put. `seen` is the key's state before the put.
         """
         known: set[Dot] = set()
-        if minted.context is None:
-            due = {version.dot for version in seen.versions}
-        elif minted.context == CONCURRENT:
+        if minted.context == CONCURRENT and not minted.rivals:
             tombstones = {
                 version.dot
                 for version in (*seen.versions, *decode(minted.after).versions)
@@ -445,7 +521,7 @@ class History:
             due = tombstones - {minted.dot} if minted.dot in tombstones else set()
         else:
             clock = decode(minted.context).clock
-            due = {v.dot for v in seen.versions if clock.covers(v.dot)}
+            due = {v.dot for v in seen.versions if clock.covers(v.dot)}.union(minted.rivals)
             # Replacing a put that was minted more than once replaces all its dots.
             dots = self._dots_of(minted.key)
             known = {one for of in dots.values() if any(map(clock.covers, of)) for one in of}

@@ -9,7 +9,9 @@ from typing import Any
 
 from dynamo_ray.client.arguments import Columns, Row
 from dynamo_ray.client.base import BaseClient
+from dynamo_ray.client.transport import operations
 from dynamo_ray.client.transport.operations import PutOperations
+from dynamo_ray.client.transport.reading_first import Read
 from dynamo_ray.core.client import locality
 from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.exact import gc
@@ -23,6 +25,7 @@ from dynamo_ray.core.replica import replica as replicas
 from dynamo_ray.core.replica.fast_path import fast_record
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.replica.unpersisted import WriteQueue
+from dynamo_ray.core.versions.mint import PUT_ID_BYTES
 from dynamo_ray.errors import DynamoError
 from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator import server as coordinators
@@ -41,6 +44,7 @@ from dynamo_ray.server.node.register_store import RegisterStore
 from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.server.node.storage import NodeStorage
 from dynamo_ray.sim.black_box.calls import OK, Put
+from dynamo_ray.sim.checkers.history import ClockRead
 from dynamo_ray.sim.checkers.mints import PutId
 from dynamo_ray.sim.checkers.ticks import check_ticks
 from dynamo_ray.sim.checkers.witness import witness_of
@@ -71,6 +75,7 @@ def install(patches: Patches, cluster: Hosts) -> None:
     plan = cluster.plan
     _report_events(patches, cluster)
     _observe_clients(patches, cluster)
+    _observe_clock_reads(patches, cluster)
     _observe_nodes(patches, cluster)
     _observe_logs(patches, cluster)
     check_ticks(patches, cluster)
@@ -129,7 +134,7 @@ def _observe_clients(patches: Patches, cluster: Hosts) -> None:
         process, ids = cluster.world.current, []
         assert process is not None
         for key, value, _, put_id, _ in rows:
-            ids.append((key, put_id))
+            ids.append((key, put_id[:PUT_ID_BYTES]))
             cluster.mints.on_called(ids[-1], Put(process.host, key, cluster.now_us, value=value))
         return ids
 
@@ -151,6 +156,25 @@ def _observe_clients(patches: Patches, cluster: Hosts) -> None:
         for put, result in zip(puts, results, strict=True):
             cluster.mints.on_returned(put, cluster.now_us, outcome_of(result))
         return results
+
+
+def _observe_clock_reads(patches: Patches, cluster: Hosts) -> None:
+    def on_read(put: Row, read: Read) -> None:
+        ticket, context, degraded = read
+        record = ClockRead(cluster.now_us, context, ticket or b"", degraded)
+        cluster.history.on_clock_read(put[0], put[3], record)
+
+    @patches.wrap(operations, "after_read")
+    def after_read(original: Any, put: Row, read: Read) -> Any:
+        on_read(put, read)
+        return original(put, read)
+
+    @patches.wrap(operations, "after_reads")
+    def after_reads(original: Any, puts: Columns, reads: list[Read]) -> Any:
+        for put, read in zip(zip(*puts, strict=True), reads, strict=True):
+            if put[2] is None:
+                on_read(put, read)
+        return original(puts, reads)
 
 
 def _observe_nodes(patches: Patches, cluster: Hosts) -> None:

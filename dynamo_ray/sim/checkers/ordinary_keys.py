@@ -3,8 +3,8 @@
 The checkers know exactly which versions each put replaced:
 
 - A put with a context replaces the versions that its client had read.
-- A put without a context replaces the versions held by the node that applies it, or nothing if it
-  is resent. Its second put is a further version, or a write of its own, with a context.
+- A put without a context replaces the versions that it has read first, and its earlier rivals at
+  the node that applies it. If a later rival overtakes it, that rival's version stands for it.
 - A put that the client flags as concurrent replaces nothing, and only adds a sibling. Such a
   delete may replace other deletes.
 
@@ -109,7 +109,7 @@ class KeyOracle:
 class Oracle:
     def __init__(self, history: History) -> None:
         self.history = history
-        self.writes = {one.number: one for one in (*history.writes, *history.second_puts.values())}
+        self.writes = {one.number: one for one in history.writes}
         self.keys: dict[bytes, KeyOracle] = {}
         for minted in history.mints:
             self._add_mint(minted)
@@ -118,6 +118,11 @@ class Oracle:
 
     def of(self, key: bytes) -> KeyOracle:
         return self.keys.setdefault(key, KeyOracle({}, {}, {}, {}, False, [], set()))
+
+    def standing_for(self, write: Write) -> list[Dot]:
+        """Return a write's own versions, and those of the rivals that have overtaken it."""
+        rivals = self.history.overtaken.get(write.key, {}).get(write.number, [])
+        return self.of(write.key).by_write.get(write.number, []) + rivals
 
     def _is_delete(self, minted: MintEvent) -> bool:
         return self.writes[minted.write].value is None
@@ -132,9 +137,7 @@ class Oracle:
         for version in decode(minted.after).versions if minted.after else ():
             if version.dot == minted.dot:
                 oracle.by_put_id[version.put_id] = minted.write
-        if minted.context is None:
-            direct = frozenset(minted.replaced)
-        elif minted.context == CONCURRENT:
+        if minted.context == CONCURRENT and not minted.rivals:
             direct = frozenset(
                 dot
                 for dot in (minted.replaced if self._is_delete(minted) else ())
@@ -142,10 +145,9 @@ class Oracle:
             )
             oracle.partial = oracle.partial or direct != oracle.closure(direct)
         else:
-            clock = decode(minted.context).clock
-            seen = oracle.covered(clock)
-            # The marker of a second put does not replace that put's own versions.
-            seen -= {dot for dot in oracle.by_write[minted.write] if not clock.covers(dot)}
+            seen = oracle.covered(decode(minted.context).clock).union(minted.rivals)
+            if minted.rivals and len(decode(minted.after).versions) == 1:
+                seen |= oracle.covered(decode(minted.before).clock)  # what they had replaced
             oracle.partial = oracle.partial or seen != oracle.closure(seen)
             direct = frozenset(seen)
         oracle.direct[minted.dot] = direct
@@ -163,8 +165,7 @@ def nothing_lost(oracle: Oracle) -> Iterable[str]:
             states = oracle.history.finals.get(write.key, {}).values()
             shown = of.closure((v.dot for v in _merged(states)), whole=True)
             kept[write.key] = shown | of.reaped_dots(FOREVER)
-        dots = of.by_write.get(write.number, [])
-        if not kept[write.key].intersection(dots):
+        if not kept[write.key].intersection(oracle.standing_for(write)):
             yield f"write {write.number} of {write.key!r} was acknowledged, but no node holds it"
 
 
@@ -178,7 +179,7 @@ def nothing_invented(oracle: Oracle) -> Iterable[str]:
                 yield f"{where} shows {version.dot} of {key!r}, which no node minted"
                 continue
             write = oracle.writes[minted.write]
-            if oracle.writes.get(write.first, write).outcome == FAILED:
+            if write.outcome == FAILED:
                 yield f"{where} shows write {write.number} of {key!r}, which was reported as failed"
             is_purged = version.kind == Kind.PURGED and not version.expiry_ms
             if oracle.history.has_all_mints:
@@ -234,14 +235,12 @@ def contexts_sound(oracle: Oracle) -> Iterable[str]:
 
 def _check_write_context(oracle: Oracle, write: Write, clock: Clock) -> Iterable[str]:
     of = oracle.of(write.key)
-    seconds = (one for one in oracle.history.second_puts.values() if one.first == write.number)
-    dots = [dot for one in (write, *seconds) for dot in of.by_write.get(one.number, [])]
-    own = of.covered(clock).intersection(dots)
-    if not own:
+    own = of.covered(clock).intersection(of.by_write.get(write.number, []))
+    if not own and write.number not in oracle.history.overtaken.get(write.key, {}):
         yield f"the context of write {write.number} does not cover its own dot"
     seen = of.closure(own, whole=True)
-    if write.context:
-        seen |= of.closure(of.covered(decode(write.context[CLOCK_AT:]).clock), whole=True)
+    if context := write.sent_context:
+        seen |= of.closure(of.covered(decode(context[CLOCK_AT:]).clock), whole=True)
     if covered := of.covered(clock) - seen:
         writes = sorted(of.mints[dot].write for dot in covered)
         yield f"the context of write {write.number} covers writes {writes} that it never saw"
@@ -303,7 +302,7 @@ def reads_see_writes(oracle: Oracle) -> Iterable[str]:
         for write in acked:
             due = write.key == read.key and write.ended < read.invoked
             if due and write.w + read.r > config.n:
-                is_seen = seen.intersection(of.by_write.get(write.number, []))
+                is_seen = seen.intersection(oracle.standing_for(write))
                 if is_seen or is_zombie_read(oracle.history, read):
                     continue
                 if not is_excused_miss(oracle.history, write, read):
@@ -392,8 +391,8 @@ def _took_effect(oracle: Oracle, minted: MintEvent, observed: State) -> bool:
     A key's state reflects a write if its vector clock covers the write's version. The logs of all
     nodes count. `observed` is the state being checked, such as a read's result.
     """
-    # A version that a crash destroyed before it was logged has replaced nothing. If its put has no
-    # context, the retry replaces only what the next node holds (rule put-modes).
+    # A version that a crash destroyed before it was logged has replaced nothing. If its put has a
+    # ticket, the retry replaces only the rivals that the next node holds (rule overwrites).
     logged = (event.state for event in oracle.history.states.get(minted.key, ()))
     return any(state.clock.covers(minted.dot) for state in (observed, *logged))
 

@@ -1,6 +1,6 @@
 """Records which versions a simulated node creates, what it logs, and which data it loses."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from dynamo_ray.core.membership.ring import partition_of
@@ -20,9 +20,10 @@ from dynamo_ray.core.versions.clock import EMPTY, Clock, clock, join
 from dynamo_ray.core.versions.deltas import apply_record, is_delta, state_in
 from dynamo_ray.core.versions.digests import emptied, is_digest
 from dynamo_ray.core.versions.duplicate_puts import is_mark
+from dynamo_ray.core.versions.mint import PUT_ID_BYTES
 from dynamo_ray.core.versions.pruning import entries_of
 from dynamo_ray.core.versions.self_contained import is_droppable
-from dynamo_ray.core.versions.version import State, Version, encode
+from dynamo_ray.core.versions.version import EMPTY_CLOCK, State, Version, encode
 from dynamo_ray.server.node.server import NodeServer
 from dynamo_ray.sim.checkers.history import UNRECORDED, ReapEvent, decode
 from dynamo_ray.sim.checkers.mints import SeenMint
@@ -35,6 +36,8 @@ DURABLE_KINDS = frozenset(
     for one in (Mint, Merge, MergeBlock, RestoreMerge, Fetch, FetchBlock, RestoreFetch, Copy, Range)
 )
 """The kinds of requests that a node may answer only after it has persisted the data involved."""
+
+Change = tuple[bytes | None, bytes | None]  # a key's state before and after
 
 
 class LogRow(NamedTuple):
@@ -223,38 +226,38 @@ class Witness:
 
     def record_mint(self, mint: Mint, row: int, before: bytes | None, after: bytes | None) -> None:
         """Record the version that this node created for the `row`-th key of a put request."""
-        self._on_minted(mint.keys[row], mint.put_ids[row], mint.contexts[row], before, after)
-
-    def _on_minted(
-        self,
-        key: bytes,
-        put_id: bytes,
-        context: bytes | None,
-        before: bytes | None,
-        after: bytes | None,
-    ) -> None:
-        host = self._host
+        host, key, put_id = self._host, mint.keys[row], mint.put_ids[row]
+        context = mint.contexts[row]
         host.history.on_minted(host.name, host.now_us, key, put_id, context, before, after)
-        if after != before:  # otherwise the node has recognised or refused the put
-            seen = SeenMint(host.name, host.now_us, (key, put_id), context is not None, before)
+        if after != before:  # otherwise the put was recognised, overtaken or refused
+            seen = SeenMint(host.name, host.now_us, (key, put_id[:PUT_ID_BYTES]), True, before)
             host.cluster.mints.seen.append(seen)
 
     def record_fast_mints(self, mint: Mint, changes: FastChanges) -> None:
         """Record the versions that the C fast path has just created for the put request `mint`."""
-        rows = list(zip(changes.before, changes.after, strict=True))[-len(mint.keys) :]
-        for row, (before, after) in enumerate(rows):
-            self.record_mint(mint, row, before, after)
+        rows = list(zip(changes.before, changes.after, strict=True))[::-1]
+        puts = [(mint, row) for row in reversed(range(len(mint.keys)))]
+        for put, change in reversed(list(_paired(puts, rows))):
+            self.record_mint(*put, *change)
 
     def record_inline_mints(self, changes: FastChanges) -> None:
         """Record the versions that the C fast path created for the puts in the last socket read."""
         prefix = self._host.replica.dots.prefix
         mints, self.inline_input = mints_in(self.inline_input), b""
-        puts = [put for one in mints for put in zip(one.put_ids, one.contexts, strict=True)]
-        rows = zip(changes.keys, changes.before, changes.after, strict=True)
-        minted = [row for row in rows if _has_minted(prefix, *row[1:])]
+        puts = [(mint, row) for mint in mints for row in range(len(mint.keys))]
+        rows = zip(changes.before, changes.after, strict=True)
         # The inline server handles the chunk's requests in order, until one needs the slow path.
-        for (key, old, new), (put_id, context) in zip(minted, puts, strict=False):
-            self._on_minted(key, put_id, context, old, new)
+        for put, change in _paired(puts, [row for row in rows if _has_minted(prefix, *row)]):
+            self.record_mint(*put, *change)
+
+    def record_overtaken(self, mint: Mint, minted: Minted) -> None:
+        """Record the puts that this node answers with a context that covers no version."""
+        host = self._host
+        for row, context in enumerate(minted.contexts):
+            if context == EMPTY_CLOCK and (state := minted.states[row]):
+                put = mint.keys[row], mint.put_ids[row], mint.contexts[row]
+                held = emptied(state) if is_digest(state) else state
+                host.history.on_overtaken(host.name, host.now_us, *put, held)
 
     def on_submit(self, batch: Sequence[Persist]) -> list[LogRow]:
         rows = [row for persist in batch for row in _rows(persist)]
@@ -402,6 +405,18 @@ class Witness:
             if not any(self._has_accounted_for(key, one, state) for one in logged if one):
                 text = f"{host.name} answered {type(request).__name__} of {key!r} before logging it"
                 host.violation("persist", text)
+
+
+def _paired(
+    puts: Iterable[tuple[Mint, int]], changes: Iterable[Change]
+) -> Iterator[tuple[tuple[Mint, int], Change]]:
+    """Pair the rows of requests with their changes in order. An overtaken put has none."""
+    puts = iter(puts)
+    for change in changes:
+        for mint, row in puts:
+            if mint.put_ids[row][PUT_ID_BYTES:] in (change[1] or b""):
+                yield (mint, row), change
+                break
 
 
 def _rows(persist: Persist) -> list[LogRow]:

@@ -9,7 +9,7 @@ from dataclasses import replace
 from itertools import permutations
 from random import Random
 
-from dynamo_ray.sim.faults.schedule import SHORTAGES, STALLS, SURVIVOR, Fault, draw_sides
+from dynamo_ray.sim.faults.schedule import SHORTAGES, STALLS, Fault, draw_sides
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.virtual.times import MILLISECOND
 
@@ -24,7 +24,7 @@ def draw_episodes(plan: Plan, rng: Random) -> tuple[Fault, ...]:
     at_us = HEALTHY_US
     for name in plan.episodes:
         faults = _DRAWS[name](plan, rng)
-        found += (one if one.after else replace(one, at_us=at_us + one.at_us) for one in faults)
+        found += (replace(one, at_us=at_us + one.at_us) for one in faults)
         at_us += max(one.at_us + one.for_us for one in faults)
         if name == "sides" and plan.batch_keys:  # only stand-ins have some of the writes now
             found.append(Fault("backup", "", at_us - TURN_US, 0))
@@ -67,10 +67,7 @@ def _sides(plan: Plan, rng: Random) -> list[Fault]:
 
 
 def _missed_writes(plan: Plan, rng: Random) -> list[Fault]:
-    """Make nodes miss writes in turn while they cannot catch up, so that puts leave survivors.
-
-    Further faults strike between such a put and its second put.
-    """
+    """Make nodes miss writes in turn while they cannot catch up, so that their clocks differ."""
     nodes = _nodes(plan)
     behind = rng.sample(nodes, rng.choice((1, len(nodes), len(nodes))))
     found = [
@@ -80,9 +77,6 @@ def _missed_writes(plan: Plan, rng: Random) -> list[Fault]:
     for_us = (len(behind) + 2) * TURN_US
     links = [(a, b) for a, b in permutations(nodes, 2) if a in behind or b in behind]
     found += (Fault("cut", a, 0, for_us, b) for a, b in links)
-    resent, refused = ((*SURVIVOR, count) for count in rng.sample(range(1, 5), 2))
-    found += (Fault("reset", one, 0, 0, after=resent) for one in _coordinators(plan))
-    found += (Fault("crowded", one, 0, 5 * MILLISECOND, "all disk", refused) for one in nodes)
     return found
 
 

@@ -54,8 +54,6 @@ EXACT_POINTS_MAX = 4
 SLOW_MINTS = 12
 OLD_DISK = "old disk"
 ROLLING_RESTART = "rolling restart"
-# The crash point at which any coordinator tells a client that a put has left a survivor.
-SURVIVOR = "any coordinator", "survivor"
 STALLS = "fsyncs", "all"
 WEEK_S = 7 * 86_400
 CLOCK_ERRORS_S = -5 * WEEK_S, -WEEK_S, -7200, -20, 20, 7200, WEEK_S, 5 * WEEK_S

@@ -3,6 +3,7 @@
 Each process runs one operation at a time. If the outcome of a write is unknown, the process may
 retry it with the same put id, as `Client.update` does. A successful retry makes the outcome ok.
 After a failed retry the outcome stays unknown, because the first attempt may have been applied.
+The retry of a write without a context has the context and the ticket that its first attempt read.
 """
 
 import asyncio
@@ -122,7 +123,10 @@ class Worker:
                 write.attempts += 1
 
     async def _send_writes(self, writes: Sequence[Write], options: BatchOptions) -> list[Any]:
-        rows = [(one.key, one.value, one.context, one.put_id, one.ttl_ms) for one in writes]
+        rows = [
+            (one.key, one.value, one.sent_context, one.put_id + one.ticket, one.ttl_ms)
+            for one in writes
+        ]
         if len(rows) > 1:
             columns = tuple(zip(*rows, strict=True))
             results = await self.client._shared.puts.many(columns, options)
@@ -138,6 +142,8 @@ class Worker:
         if not isinstance(result, DynamoError):
             write.outcome, write.token = OK, result.context
             write.degraded = result.degraded
+            if write.attempts > 1 and write.read is not None:
+                write.degraded |= write.read.degraded
             self.cluster.on_acknowledged(write)
         elif isinstance(result, OperationTimeoutError) and result.maybe_applied:
             write.outcome = UNKNOWN
