@@ -1,8 +1,8 @@
 /* A duplicate that all owners have hidden stays hidden, and no merge hides a live put (one-event).
  *
  * One key has three copies. Each is two sets of versions, as in overwrite.pml, and the sets of the
- * puts that are marked as replaced and as shown. P and Q are puts without a context, and each can
- * have two versions. A put's versions are hidden if it is replaced and not shown.
+ * puts that are marked as replaced and as shown. P and Q are puts that can each have two versions.
+ * A put's versions are hidden if it is replaced and not shown.
  *
  * The protocol:
  *  1. A merge calls a put replaced if one of its versions goes while the other stays.
@@ -11,7 +11,8 @@
  *     hidden. That is certain if the side has seen all hidden versions.
  *
  * One of two histories begins, and then copies are merged in any order:
- *  - P and Q have replaced each other, at different owners, beside the sibling X.
+ *  - P and Q have replaced each other, at different owners, beside the sibling X. Only data that a
+ *    release before 0.12 has stored can be like that.
  *  - P was minted twice. X and Y have replaced its first version, and all copies hide the second.
  *    The writers of X and Y each replace their own value, at any owner.
  *

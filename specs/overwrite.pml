@@ -1,167 +1,213 @@
-/* A put or delete without a context replaces every value that was acknowledged before it began.
+/* A put without a context replaces all that was acknowledged before it began, and nothing later.
+ * In a healthy cluster, such puts that race leave one value.
  *
- * One key has three owners; W = 2 and R = 2. A copy of the key is two sets of versions: those that
- * it has seen, and those of them that are live. A delete is a version like any other.
+ * One key has three owners and a stand-in; W = 2 and R = 2. A copy of the key is two sets of
+ * versions: those that it has seen, and those of them that are live. A delete, or a value that has
+ * expired, is a version like any other.
  *
  * The protocol:
- *  1. Any owner mints the put. The new version replaces what that owner holds, which may be little.
- *  2. The coordinator sends it to the other owners. One that has seen more reports its copy.
- *  3. The coordinator waits for two owners that do not doubt their copy, or for all three.
- *  4. If the reports show a survivor, the coordinator gives the client a context that covers all
- *     that they show. The client puts the value again with that context, and only then returns.
- *     A version is no survivor if the put's minter made it later, or if it has replaced the put and
- *     is the only one left.
- *  5. If they show no survivor but something new, the coordinator stores that on two owners.
+ *  1. The put reads what two owners have seen. An owner that doubts its copy does not count. Each
+ *     answer has a ticket: an issuer, which is one run of that node, and a number that only grows.
+ *  2. If one answer has all that the others have, apart from what its own node has minted since,
+ *     it is the put's context, and its ticket is the put's. Otherwise the context is the union.
+ *  3. Any node mints the put. Its rivals are the live versions there that it has not seen, and
+ *     whose tickets have the same issuer. It replaces its context and the rivals. If no other
+ *     version is left, it also replaces all that the minter has seen.
+ *  4. If a rival has a higher ticket, the put is overtaken, and the minter's copy takes its place.
+ *  5. The put returns once two owners have the result.
  *
- * The history: owners 0 and 1 have acknowledged OLD. Programs A and B overwrite the key, together or
- * in turn. One of four things disturbs them: a repair merges one owner's copy into another's; A's
- * client resends its put, and both attempts go on at any later time; in place of B, a program passes
- * the context of a read; or owner 0 has lost its disk.
+ * The history: two owners have acknowledged OLD. In a healthy cluster, three programs overwrite the
+ * key, together or in turn, and owner 0 mints. Otherwise two do, and one thing disturbs them:
+ *  - an attempt of the first arrives at any later time, at a node that remembers no put;
+ *  - a third program passes the context of a read;
+ *  - an owner restarts, with or without its disk, and such an attempt follows two puts in turn;
+ *  - the stand-in mints the first put, and hands it over later.
  *
- * Left out: stand-ins, changes of owners, expiry, the removal of tombstones, and a put that is
- * minted at two owners (here a resent put always reaches an owner that has seen it).
+ * Left out: changes of owners, the removal of tombstones (tombstones.pml), and the markers that hide
+ * the late attempt's duplicate (hidden_duplicates.pml).
  */
 
-#define OLD    1
-#define EDIT   2                   /* the version of the program that passes a context */
-#define FIRST(p)  (4 << 2 * (p))   /* the versions of program p, where A is 0 and B is 1 */
-#define SECOND(p) (8 << 2 * (p))
-#define BOTH(p)   (FIRST(p) | SECOND(p))
-#define NOBODY 3
+#define OLD       1
+#define EDIT      2  /* the version of the program that passes a context */
+#define DUPLICATE 4  /* the late attempt's */
+#define PUT(p)    (8 << (p))
+#define ALL_OF(p) (PUT(p) | ((p) == 0 -> DUPLICATE : 0))
+#define STAND_IN  3
+#define NOBODY    9
+
+mtype = { HEALTHY, RESEND, EDITOR, RESTART, FALLBACK };
+mtype story;
 
 typedef Copy { byte seen; byte live };
-Copy at[3];
-byte doubter = NOBODY; /* the owner that has lost its disk, until it has copied the others */
-byte minter[2] = NOBODY, minted_later[2];
-bool answered[2], returned[2]; /* the client has taken an answer; its call has ended */
-bool may_resend;
-byte earlier[2];       /* the versions of the calls that had returned when program p began */
+Copy at[4];
+byte minted_by[4];
+byte run_of[3], issued[3]; /* each owner's issuer, and its last number */
+byte doubter = NOBODY;     /* the owner that has lost its disk, until it has copied the others */
+
+byte context[3], issuer[3] = NOBODY, number[3]; /* of each program's put */
+byte has_read[3];      /* the union of its answers */
+byte earlier[3];       /* the versions of the calls that had returned when it began */
+byte returned = OLD;   /* the versions of the calls that have returned */
+hidden byte unseen, rivals, higher, q;
 
 /* A version stays live if both copies hold it, or if one does and the other has not seen it. */
 #define LIVE(a, b) ((a.live & b.live) | (a.live & ~b.seen) | (b.live & ~a.seen))
+#define IS_SINGLE(versions) (!((versions) & ((versions) - 1)))
 
 inline merge(into, from) { into.live = LIVE(into, from); into.seen = into.seen | from.seen }
 inline any(owner) { if :: owner = 0 :: owner = 1 :: owner = 2 fi }
 inline another(owner, than) { if :: owner = (than + 1) % 3 :: owner = (than + 2) % 3 fi }
-
-/* Mint `version` at `owner`. `sent` holds the context before, and the delta afterwards. */
-inline mint(owner, version, sent) {
-    sent.seen = sent.seen | version; sent.live = version;
-    merge(at[owner], sent);
-    minted_later[0] = minted_later[0] | (minter[0] == owner -> version : 0);
-    minted_later[1] = minted_later[1] | (minter[1] == owner -> version : 0)
-}
+inline first(owner) { if :: story == HEALTHY -> owner = 0 :: else -> any(owner) fi }
 
 #ifdef BROKEN_DOUBTER_COUNTS
-#define IS_ENOUGH true
+#define COUNTS(owner) true
 #else
-#define IS_ENOUGH (!is_doubted)
+#define COUNTS(owner) (doubter != owner)
 #endif
-#ifdef BROKEN_COORDINATOR_PUTS_AGAIN
-#define IS_AWAITED (!answered[p] || returned[p])
+#if defined(BROKEN_ANY_ANSWER_WILL_DO)
+#define HAS_SEEN_ALL(answer) true
+#elif defined(BROKEN_OWN_LATER_PUTS_COUNT)
+#define HAS_SEEN_ALL(answer) (answer.seen == has_read[p])
 #else
-#define IS_AWAITED (!answered[p]) /* only the client knows that, so only it may put again */
+#define HAS_SEEN_ALL(answer) (!(has_read[p] & ~answer.seen & ~minted_by[answer.node]))
 #endif
-#ifdef BROKEN_REPORTS_NOT_STORED
-#define IS_NEWS false
+#ifdef BROKEN_ANY_ISSUER
+#define IS_RIVAL(p, q) (issuer[p] != NOBODY && issuer[q] != NOBODY)
 #else
-#define IS_NEWS (reported.seen != sent.seen)
-#endif
-#define OTHERS (reported.live & ~FIRST(p))
-#define IS_SUCCESSOR (!(reported.live & FIRST(p)) && !(OTHERS & (OTHERS - 1)))
-#ifdef BROKEN_NO_SECOND_PUT
-#define HAS_SURVIVOR false
-#else
-#define HAS_SURVIVOR ((OTHERS & ~minted_later[p]) && !IS_SUCCESSOR)
+#define IS_RIVAL(p, q) (issuer[p] != NOBODY && issuer[p] == issuer[q])
 #endif
 
-inline answer(p) { returned[p] = returned[p] || !answered[p]; answered[p] = true }
-inline forget() { a = 0; b = 0; sent.seen = 0; reported.seen = 0; reported.live = 0 }
+typedef Answer { byte node; byte seen; byte by; byte count };
 
-/* Steps 2 to 5 for the put of program p, which owner `a` has minted or recognised as `sent`. */
-proctype attempt(byte p, a, seen, live; bool is_doubted) {
-    Copy sent, reported;
-    byte b;
-    atomic {
-        sent.seen = seen; sent.live = live; seen = 0; live = 0;
-        another(b, a); merge(at[b], sent); merge(reported, at[b]);
-        is_doubted = is_doubted || doubter == b;
+inline ask(answer) {
+    issued[answer.node]++;
+    answer.seen = at[answer.node].seen; answer.by = run_of[answer.node];
+    answer.count = issued[answer.node];
+    has_read[p] = has_read[p] | answer.seen
+}
+inline take(answer) { context[p] = answer.seen; issuer[p] = answer.by; number[p] = answer.count }
+inline forget(answer) { answer.node = 0; answer.seen = 0; answer.by = 0; answer.count = 0 }
+
+/* Steps 3 and 4 for program p's put at `node`. `sent` becomes what the other owners get. */
+inline mint(p, version, node, sent) {
+    d_step {
+        unseen = at[node].live & ~context[p]; rivals = 0; higher = 0;
+        for (q : 0 .. 2) {
+            rivals = rivals | (IS_RIVAL(p, q) -> unseen & ALL_OF(q) : 0);
+            higher = higher | (IS_RIVAL(p, q) && number[q] > number[p] -> unseen & ALL_OF(q) : 0)
+        }
+#if defined(BROKEN_NO_RIVALS)
+        rivals = 0; higher = 0;
+#elif defined(BROKEN_LAST_ARRIVAL_WINS)
+        higher = 0;
+#endif
         if
-        :: IS_ENOUGH
-        :: else -> merge(at[3 - a - b], sent); merge(reported, at[3 - a - b])
-        fi;
-        a = 0; b = 0; sent.live = 0; is_doubted = false
-    }
-    if
-    :: atomic {
-        HAS_SURVIVOR && IS_AWAITED ->
-        /* A put must not replace what was written after it returned. */
-        assert(!(earlier[1 - p] & FIRST(p)) || !(reported.seen & BOTH(1 - p)));
-        answered[p] = true; any(a);
-#ifdef BROKEN_SAME_VERSION
-        reported.live = FIRST(p); merge(at[a], reported)
-#else
-        mint(a, SECOND(p), reported)
+        :: (at[node].live & ALL_OF(p)) -> merge(sent, at[node]) /* a retry */
+        :: !(at[node].live & ALL_OF(p)) && higher && !(context[p] & ~at[node].seen) ->
+            assert(!(higher & earlier[p]));
+#ifndef BROKEN_OVERTAKER_NOT_STORED
+            merge(sent, at[node])
 #endif
+        :: else ->
+            sent.seen = context[p] | (higher -> 0 : rivals) | version; sent.live = version;
+#ifndef BROKEN_ONLY_THE_RIVALS
+            sent.seen = sent.seen | (rivals && !higher && rivals == unseen -> at[node].seen : 0);
+#endif
+            /* It replaces no edit that it has not read, and nothing that began after it returned. */
+            assert(!(sent.seen & EDIT & ~has_read[p]));
+            for (q : 0 .. 2) { assert(!(earlier[q] & PUT(p)) || !(sent.seen & PUT(q))) }
+            merge(at[node], sent); minted_by[node] = minted_by[node] | version
+        fi
     }
-        atomic { another(b, a); merge(at[b], reported); returned[p] = true; forget() }
-    :: atomic { HAS_SURVIVOR && !IS_AWAITED -> forget() }
-    :: atomic { !HAS_SURVIVOR && IS_NEWS -> any(a); merge(at[a], reported) }
-        atomic { another(b, a); merge(at[b], reported); answer(p); forget() }
-    :: atomic { !HAS_SURVIVOR && !IS_NEWS -> answer(p); forget() }
-    fi
+}
+
+proctype late_attempt() {
+    Copy sent;
+    byte a, b;
+    atomic { any(a); mint(0, DUPLICATE, a, sent) }
+    atomic { another(b, a); merge(at[b], sent); a = 0; b = 0; sent.seen = 0; sent.live = 0 }
 }
 
 proctype program(byte p) {
+    Answer one, other;
     Copy sent;
-    byte a;
+    byte a, b;
+    atomic { earlier[p] = returned; first(one.node); COUNTS(one.node) -> ask(one) }
     atomic {
-        earlier[p] = OLD | (returned[1 - p] -> BOTH(1 - p) : 0);
-        any(a); sent.seen = at[a].seen; mint(a, FIRST(p), sent); minter[p] = a;
-        run attempt(p, a, sent.seen, sent.live, doubter == a);
-        sent.seen = 0; sent.live = 0
+        another(other.node, one.node); COUNTS(other.node) -> ask(other);
+        if
+        :: HAS_SEEN_ALL(one) -> take(one)
+        :: HAS_SEEN_ALL(other) && !(story == HEALTHY && HAS_SEEN_ALL(one)) -> take(other)
+        :: else -> context[p] = has_read[p]
+        fi;
+        forget(one); forget(other);
+        if :: story == RESEND && p == 0 -> run late_attempt() :: else fi
     }
     atomic {
-        if :: may_resend && p == 0 && !answered[p] -> run attempt(p, a, at[a].seen, at[a].live, false)
-           :: else
-        fi;
-        a = 0
+        if :: story == FALLBACK && p == 0 -> a = STAND_IN :: else -> first(a) fi;
+        mint(p, PUT(p), a, sent)
+    }
+    atomic {
+        if :: a == STAND_IN -> any(a); merge(at[a], sent) :: else fi;
+        another(b, a); merge(at[b], sent);
+        returned = returned | PUT(p); a = 0; b = 0; sent.seen = 0; sent.live = 0;
+        if :: story == RESTART && (earlier[p] & PUT(0)) -> run late_attempt() :: else fi
     }
 }
 
 proctype editor() {
     Copy sent;
     byte a;
-    atomic { any(a); sent.seen = at[a].seen; any(a); mint(a, EDIT, sent); a = 0; sent.seen = 0 }
+    atomic { any(a); sent.seen = at[a].seen | EDIT; sent.live = EDIT; a = 0 }
+    atomic {
+        any(a); merge(at[a], sent); minted_by[a] = minted_by[a] | EDIT;
+        a = 0; sent.seen = 0; sent.live = 0
+    }
+}
+
+proctype restart() {
+    atomic {
+#ifndef BROKEN_ISSUER_OUTLASTS_THE_RUN
+        run_of[0] = 3;
+#endif
+        issued[0] = 0;
+        if
+        :: true
+        /* A write that is under way must not lose one of its two copies. */
+        :: !(at[0].seen & ~returned) ->
+            at[0].seen = 0; at[0].live = 0; minted_by[0] = 0; doubter = 0
+        fi
+    }
+    atomic {
+        if :: doubter == 0 -> merge(at[0], at[1]); merge(at[0], at[2]); doubter = NOBODY :: else fi
+    }
 }
 
 /* A strict read of owners a and b shows nothing that a call which has returned was to replace. */
-#define REPLACED ((returned[0] -> earlier[0] : 0) | (returned[1] -> earlier[1] : 0))
-#define IS_STALE(a, b) (doubter != a && doubter != b && (LIVE(at[a], at[b]) & REPLACED))
+#define OF(p) ((returned & PUT(p)) -> earlier[p] : 0)
+#define IS_STALE(a, b) (doubter != a && doubter != b && (LIVE(at[a], at[b]) & (OF(0) | OF(1) | OF(2))))
 /* Two copies never cancel each other out. */
 #define IS_EMPTY(a, b) ((at[a].seen | at[b].seen) && !LIVE(at[a], at[b]))
-#define IS_WRONG(a, b) (IS_STALE(a, b) || IS_EMPTY(a, b))
+#define HAS_SIBLINGS(a, b) (story == HEALTHY && !IS_SINGLE(LIVE(at[a], at[b])))
+#define IS_WRONG(a, b) (IS_STALE(a, b) || IS_EMPTY(a, b) || HAS_SIBLINGS(a, b))
 
 init {
-    byte a, b, repairs;
+    byte a, repairs;
     atomic {
-        at[1].seen = OLD; at[1].live = OLD;
+        run_of[1] = 1; run_of[2] = 2;
+        at[1].seen = OLD; at[1].live = OLD; merge(at[0], at[1]);
         if
-        :: merge(at[0], at[1]); run program(1); repairs = 1
-        :: merge(at[0], at[1]); run program(1); may_resend = true
-        :: merge(at[0], at[1]); run editor(); repairs = 2
-        :: doubter = 0; run program(1)
+        :: story = HEALTHY; run program(2)
+        :: story = RESEND
+        :: story = EDITOR; run editor()
+        :: story = RESTART; run restart()
+        :: story = FALLBACK; repairs = 1
         fi;
-        run program(0)
+        run program(0); run program(1)
     }
 end:
     do
     :: atomic { IS_WRONG(0, 1) || IS_WRONG(0, 2) || IS_WRONG(1, 2) -> assert(false) }
-    :: atomic { repairs > 0 -> repairs--; any(a); another(b, a); merge(at[b], at[a]); a = 0; b = 0 }
-    :: atomic {
-        doubter != NOBODY ->
-        merge(at[doubter], at[(doubter + 1) % 3]); merge(at[doubter], at[(doubter + 2) % 3]);
-        doubter = NOBODY
-    }
+    :: atomic { repairs > 0 && at[STAND_IN].seen -> repairs--; any(a); merge(at[a], at[STAND_IN]); a = 0 }
     od
 }
