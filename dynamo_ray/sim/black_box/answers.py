@@ -47,11 +47,8 @@ def owners_answer(calls: Calls, limits: Limits) -> Iterator[str]:
     answer, or W for a write (docs/using/guide.md#consistency-during-failures). That takes a fault
     of more than one node, and makes a strict call fail.
     """
-    of_key = by_key(calls.puts)
     for call in chain(calls.puts, calls.gets, calls.shared_reads):
         if call.outcome == OK and call.degraded and not limits.may_be_degraded(call):
-            if not call.strict and limits.may_spare(call, of_key.get(call.key, ())):
-                continue
             why = "it was strict" if call.strict else "enough owners were healthy"
             yield f"{call} was degraded, although {why}"
 

@@ -44,6 +44,7 @@ class Put(Call):
 
     `context` is the one that the caller passed, and `returned` the one that it got back. Both are
     opaque. A context that no call has returned, such as `CONCURRENT`, names no value.
+    `read_by` is when a write without a context was sent after its read, if that was observed.
     """
 
     value: bytes | None
@@ -51,6 +52,7 @@ class Put(Call):
     returned: bytes | None = None
     ttl_us: int = 0
     was_repeated: bool = False
+    read_by: int = FOREVER
 
     @property
     def verb(self) -> str:

@@ -6,9 +6,7 @@ The methods of `Limits` explain the excuses that depend on a call. These apply t
 
 - A put that may have been resent may be dated up to its timeout later. Its value may be a sibling
   again until the cluster has settled, or permanently if it overlapped another write and neither had
-  a context.
-- Until the cluster has settled, a context need not replace a put without one, if it comes from a
-  read that could miss that put.
+  a context, or if the nodes have forgotten it.
 - A TTL may be off by twice the plan's skew, and by 2 s more in a run with a fault of clocks.
 - One faulty machine may fail calls if R or W equals N, or if the plan has one coordinator or a
   timeout below the default.
@@ -24,12 +22,10 @@ from itertools import chain
 
 from dynamo_ray.sim.black_box.calls import FOREVER, OK, SECOND, BackedUp, Call, Change, Get, Put
 
-NOTICE_US = 2 * SECOND  # an idle node ticks once a second, and two ticks date the end of a copy
 HEDGE_US = (
     10_000  # the shortest wait before a call is hedged (docs/reference/connections.md#slow-members)
 )
 MISDATED = "the value may expire early"
-SPARED = "may remain beside a write that may have replaced it"
 EVERY_MEMBER = "every member"
 
 
@@ -89,6 +85,8 @@ class Limits:
     """Ten times `times.timeout_max_s`, and a second until a node notices that this is over."""
     siblings: int = 256
     """How many versions of a key fit into the limits on their number and their size."""
+    remembers_puts: bool = True
+    """False if nodes overwrite so many values that they forget a put before its last attempt."""
     nodes: frozenset[str] = frozenset()
     """The members that are known to be storage nodes."""
     _during: dict[tuple[int, int], list[Span]] = field(default_factory=dict, init=False, repr=False)
@@ -120,41 +118,31 @@ class Limits:
             return True
         return not self.nodes.intersection(*({x.member, x.peer} for x in self._faults_during(call)))
 
-    def may_spare(self, call: Call, of_key: Sequence[Call]) -> bool:
-        """Return whether a write without a context may be unable to tell which values are older.
+    def has_never_failed(self, first: Call, last: Call) -> bool:
+        """Return whether the cluster was up before `first`, and had no fault until `last` ended.
 
-        That takes a value with a context, and a fault. Either another write replaces the put while
-        it is under way, or the put is resent, and an owner has copied the key's partition since the
-        call began. See docs/internals/rare-limits.md#writes-without-a-context.
+        For a while after a fault, racing writes without a context may still ask different nodes,
+        and so leave siblings (docs/internals/rare-limits.md#writes-without-a-context).
         """
-        if not isinstance(call, Put) or call.context is not None:
+        if not self.healthy or first.began < self.healthy[0]:
             return False
-        others = [one for one in of_key if one is not call and one.began <= call.ended]
-        if not any(isinstance(one, Put) and one.context is not None for one in others):
-            return False
-        since = call.began - self.remember_us
-        copied_since = call.began - NOTICE_US
-        copying = [*self.changes, *(Span(one.member, one.began, one.healed) for one in self.losses)]
-        has_copied = any(one.began <= call.ended and copied_since <= one.ended for one in copying)
-        has_failed = any(0 < one.began <= call.ended and since <= one.ended for one in self.faults)
-        is_overtaken = len(others) > 1 and any(call.began <= self.last_effect(x) for x in others)
-        had_copied = any(one.began <= call.ended and since <= one.ended for one in copying)
-        return (has_copied and self.may_be_resent(call)) or (
-            (had_copied or has_failed) and is_overtaken
-        )
+        spans = chain(self.faults, self.breaks, self.losses, self.replaced, self.changes)
+        return not any(0 < one.began <= last.ended for one in spans)
 
     def may_refuse(self, write: Put | Change, of_key: Sequence[Call]) -> bool:
         """Return whether a write may fail although enough nodes answer, given its key's writes.
 
         With wrong clocks, a put fails if a freeze has shortened its lifetime
         (docs/internals/rare-limits.md#ttls). A write also fails if its key has too many
-        siblings, which the promise `always-writable` allows.
+        siblings, which the promise `always-writable` allows. Writes without a context leave none
+        unless something has failed.
         """
-        if write.strict and SPARED in write.error:
-            return self.may_spare(write, of_key)
         if write.error.startswith("TooManySiblingsError"):
-            others = sum(one is not write and one.began <= write.ended for one in of_key)
-            return 2 * self.n * others >= self.siblings  # each owner may mint a put and its second
+            others = [one for one in of_key if one is not write and one.began <= write.ended]
+            are_plain = all(isinstance(x, Put) and x.context is None for x in (write, *others))
+            if are_plain and self.has_never_failed(of_key[0], write):
+                return False
+            return self.n * len(others) >= self.siblings  # each owner may mint a put
         return MISDATED in write.error and write.ttl_us > 0 and self.tolerance_us > SECOND
 
     def may_be_resent(self, call: Call) -> bool:
@@ -164,14 +152,6 @@ class Limits:
         if self.is_faultless(call):
             return False
         return call.ended - call.began >= HEDGE_US or any(x.overlaps(call) for x in self.breaks)
-
-    def may_be_minted_late(self, put: Put) -> bool:
-        """Return whether a write without a context may be minted after its call has returned.
-
-        After a success, that takes a machine that freezes together with its monotonic clock
-        (docs/internals/rare-limits.md#writes-without-a-context).
-        """
-        return put.outcome != OK or any(one.overlaps(put) for one in self.freezes)
 
     def last_effect(self, write: Call) -> int:
         """Return the last time at which a node may apply a write, or a delayed attempt of it."""
@@ -204,11 +184,9 @@ class Limits:
         happen if one of them was degraded, or if their W add up to no more than N
         (docs/internals/rare-limits.md#writes-without-a-context).
         """
-        if earlier.outcome != OK or earlier.ended > write.began:
+        if earlier.outcome != OK or earlier.ended > write.began or write.degraded:
             return False
         quorum = write.w - len(self._lost_during(write))
-        if write.degraded and self._lost_between(earlier, write):
-            return False  # without stand-ins too, it need not wait for an owner that has its data
         return self._is_strict(write) and self._meets(earlier, write, quorum)
 
     def _must_contain(self, backup: BackedUp, write: Call) -> bool:

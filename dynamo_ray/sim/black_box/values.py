@@ -21,8 +21,12 @@ class KeyCalls:
                 self._sources.setdefault(call.returned, []).append(call)
         self.named = {put: self._named_by(put) for put in self.puts if put.context is not None}
         """For each write with a context, the writes that its caller had seen or made."""
-        self._late = {put: self._hit_late_by(put) for put in self.puts if put.context is None}
-        self._spared = {put: self._successors(put) for put in self._late}
+        self._read_by = {x: min(x.read_by, x.ended) for x in self.puts if x.context is None}
+        """For each write without a context, the time by which it has read what it replaces."""
+        for get in self.gets:
+            for put in self._read_by.keys() & self.shown(get):
+                self._read_by[put] = min(self._read_by[put], get.ended)
+        self._unread = {put: self._successors(put) for put in self._read_by}
 
     def _named_by(self, put: Put) -> set[Put]:
         sources = self._sources.get(put.context, [])
@@ -43,39 +47,15 @@ class KeyCalls:
         return ends if had_value else []
 
     def _successors(self, put: Put) -> set[Put]:
-        """Return the writes that `put` must spare: those whose contexts lead back to it.
+        """Return the writes that `put` cannot have read: those whose contexts lead back to it.
 
         This follows from the promise `once-only`.
         """
         found = {put}
         for one in self.puts:
-            if one.began < self.last_effect[put] and not found.isdisjoint(self.named.get(one, ())):
+            if one.began < put.ended and not found.isdisjoint(self.named.get(one, ())):
                 found.add(one)
         return found - {put}
-
-    def _hit_late_by(self, put: Put) -> list[Put]:
-        """Return the writes that `put`, which has no context, may replace after it has returned.
-
-        A put that timed out may still be applied (docs/using/limits.md#limits). One that has
-        succeeded can be applied late only after a freeze, and then spares the writes that must have
-        seen it.
-        """
-        if not self.limits.may_be_minted_late(put):
-            return []
-        later = [one for one in self.puts if put.ended <= one.began < self.last_effect[put]]
-        if put.outcome != OK:
-            return later
-        hit = [one for one in later if one.context is None and (put.degraded or one.degraded)]
-        return hit + [
-            one for one in later if one.context is not None and not self.follows(one, put)
-        ]
-
-    def follows(self, put: Put, earlier: Put) -> bool:
-        """Return whether the context of `put` is from `earlier`, or a read that had to see that."""
-        return any(
-            one is earlier or (isinstance(one, Get) and self.limits.must_see(one, earlier))
-            for one in self._sources.get(put.context, ())
-        )
 
     def shown(self, get: Get) -> list[Put]:
         found = (self.by_value[value] for value in get.values if value in self.by_value)
@@ -86,6 +66,8 @@ class KeyCalls:
 
         A value may be missing only if a chain of writes, of which each may have replaced the one
         before, leads from it to a value that is shown, a delete, or a value that may have expired.
+        A write without a context replaces nothing that began after it had returned, with whatever
+        outcome, or after a read had shown it.
         """
         begun = [put for put in self.puts if put.began <= get.ended]
         latest = get.ended + self.limits.tolerance_us
@@ -98,8 +80,7 @@ class KeyCalls:
             if put.context is not None:
                 todo += self.named[put]
                 continue
-            late = (one for one in self._late[put] if one.began <= get.ended)
-            hit = {*late, *(one for one in begun if one.began < put.ended)} - self._spared[put]
+            hit = {one for one in begun if one.began < self._read_by[put]} - self._unread[put]
             begun = [one for one in begun if one not in hit]  # so that each is visited once
             todo += hit
         return found
@@ -108,12 +89,12 @@ class KeyCalls:
         """Return whether a read may show a value although it was replaced.
 
         After a resent put, such a value can be a sibling again until the cluster has settled. It
-        can stay if two writes without a context overlap
+        can stay if two writes without a context overlap, or if the nodes have forgotten the put
         (docs/internals/rare-limits.md#resent-puts).
         """
         if not self.limits.may_be_resent(put):
             return False
-        if not get.is_final:
+        if not get.is_final or not self.limits.remembers_puts:
             return True
         return put.context is None and any(
             one is not put
@@ -161,18 +142,12 @@ def contexts_replace(key: KeyCalls) -> Iterator[str]:
     This checks the promises `conflicts-kept` and `once-only`. A get's context replaces the versions
     that the get returned, and a put's context replaces that put's value
     (docs/using/guide.md#contexts-and-siblings). They never come back.
-
-    A put without a context may be made twice. A read that need not see both versions replaces the
-    other one only once the cluster has settled.
     """
     for get in key.gets:
         shown = key.shown(get)
         for old in (one for one in shown if not key.may_return(one, get)):
             for put, named in key.named.items():
-                is_due = old in named and (
-                    old.context is not None or key.follows(put, old) or get.is_final
-                )
-                if is_due and (put in shown or key.limits.must_see(get, put)):
+                if old in named and (put in shown or key.limits.must_see(get, put)):
                     yield f"{get} shows {old}, although {put} had its context"
                     break
 
@@ -180,17 +155,19 @@ def contexts_replace(key: KeyCalls) -> Iterator[str]:
 def puts_overwrite(key: KeyCalls) -> Iterator[str]:
     """Report the values that are read although a later write without a context replaced them.
 
-    This checks the promise `plain-overwrite`, which holds if neither write is `degraded`.
+    This checks the promise `plain-overwrite`, which holds if neither write is `degraded`. Until
+    something fails, such writes leave one value even if they race.
     """
     limits, without_context = key.limits, [put for put in key.puts if put.context is None]
     for get in key.gets:
         for old in (one for one in key.shown(get) if not key.may_return(one, get)):
             for put in without_context:
-                if put.degraded and limits.may_spare(put, key.puts):
-                    continue
                 if limits.must_overwrite(put, old) and limits.must_see(get, put):
                     yield f"{get} shows {old}, although {put} came later, without a context"
                     break
+        plain = [put for put in key.shown(get) if put.context is None]
+        if len(plain) > 1 and limits.has_never_failed(key.puts[0], get):
+            yield f"{get} shows both {plain[0]} and {plain[1]}, although nothing has failed"
 
 
 def values_expire(key: KeyCalls) -> Iterator[str]:

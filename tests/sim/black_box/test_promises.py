@@ -98,7 +98,6 @@ TOO_MANY = put(1, "a", CONCURRENT, outcome=FAILED, error="TooManySiblingsError()
 WRONG_CLOCKS = Limits(tolerance_us=5 * SECOND)
 BY_OWNERS = dict(strict=False, degraded=False)
 MOVING = Limits(changes=[Span("the ring", 0)])
-FROZEN = faulty(EVERY_MEMBER, freezes=[Span("n1", 0, us(1.5))])
 HIT_SIBLING = delete(1, took=0.02), put(2, "b", CONCURRENT), last_get()
 HIT_DEGRADED = delete(0.5, took=0.1), put(1, "a", strict=False, degraded=True), last_get()
 WANTS_ALL = dict(r=3, strict=False, outcome=FAILED)
@@ -108,11 +107,22 @@ MADE_TWICE = put(1, "a", took=0.009), READ_EARLY, delete(1.004, b"a")
 UNDONE = SLOW_A, READ_EARLY, put(1.004, "b", b"a", returned=b"b")
 DEGRADED_A = put(1, "a", took=0.02, strict=False, degraded=True)
 OVERTAKEN = DEGRADED_A, READ_EARLY, put(1.004, "b", b"a"), put(1.005, "c", b"a")
-NODES = dict(nodes=frozenset({"n1"}))
+NODES, UP = dict(nodes=frozenset({"n1"})), dict(healthy=[0])
+RACE = SLOW_A, put(1.01, "b"), last_get("ab")
+FORGETFUL = faulty(EVERY_MEMBER, remembers_puts=False)
 
 RIGHT = {
-    "a delete hits a degraded put after a freeze": (*HIT_DEGRADED, FROZEN),
-    "a delete hits a sibling after a freeze": (*HIT_SIBLING, FROZEN),
+    "a degraded delete has read too few owners": (
+        *(A, delete(3, strict=False, degraded=True), last_get("a")),
+        faulty("n1", "n2", has_stand_ins=False),
+    ),
+    "racing puts leave siblings after a fault": (*RACE, faulty("n1", at=0.5, until=0.6, **UP)),
+    "racing puts leave one value": (*RACE[:2], last_get("a"), Limits(**UP)),
+    "a racing put leaves a write with a context": (
+        *(SLOW_A, put(1.01, "b", CONCURRENT), last_get("ab")),
+        Limits(**UP),
+    ),
+    "a forgotten put returns": (*UNDONE, last_get("ab"), FORGETFUL),
     "a removal asks all owners": (discard(1, "a", **WANTS_ALL), faulty("n1")),
     "a fault overlaps only the put": (SLOPPY_A, SLOPPY_DELETE, get(4, "a"), faulty("n1", until=2)),
     "a fault overlaps only the delete": (SLOPPY_A, SLOPPY_DELETE, get(4, "a"), faulty("n1", at=2)),
@@ -137,19 +147,7 @@ RIGHT = {
     "a put that timed out appears later": (put(1, "a", outcome=UNKNOWN), get(2), get(9, "a")),
     "a delete that timed out is applied": (A, delete(2, outcome=UNKNOWN), get(3)),
     "a delete that timed out is not applied": (A, delete(2, outcome=UNKNOWN), last_get("a")),
-    "a delete that timed out hits a put": (delete(1, outcome=UNKNOWN), put(2, "b"), get(3)),
-    "a put is made twice around a delete": (
-        *MADE_TWICE,
-        get(2, "a"),
-        last_get(),
-    ),
-    "a resend replaces an overlapping put": (
-        SLOW_A,
-        get(1.002, "a"),
-        put(1.004, "b"),
-        last_get("a"),
-    ),
-    "a put that two writes overtook is degraded": (*OVERTAKEN, faulty("n1", at=0.5, **NODES)),
+    "a delete that timed out hits a put": (put(1, "b"), delete(1, outcome=UNKNOWN), get(3)),
     "a resent put is a sibling for a while": (SLOW_A, put(2, "b"), get(3, "ab"), last_get("b")),
     "sloppy quorums miss each other": (put(1, "a", strict=False), delete(2), last_get("a")),
     "a sloppy delete misses a value": (A, delete(2, strict=False), last_get("a")),
@@ -189,8 +187,16 @@ WRONG = {
         "a resent delete hits a sibling": HIT_SIBLING,
         "a resent delete hits a degraded put": HIT_DEGRADED,
         "a delete is resent after a crash": (delete(1), put(2, "b", CONCURRENT), get(3), CRASHED),
-        "a freeze was over": (*HIT_SIBLING, faulty("n1", freezes=[Span("n1", 0, us(0.9))])),
-        "a freeze lets a delete hit a later put": (delete(0.5, took=0.1), A, get(2), FROZEN),
+        "a delete that timed out hits a later put": (delete(0.9, outcome=UNKNOWN), A, get(3)),
+        "a put hits one that began after it was shown": (
+            *(SLOW_A, get(1.002, "a"), put(1.004, "b")),
+            last_get("a"),
+        ),
+        "a put hits one that began after its read": (
+            *(put(1, "a", took=0.02, read_by=us(1.001)), put(1.004, "b", CONCURRENT)),
+            last_get("a"),
+        ),
+        "a forgotten put undoes the update of its value": (*UNDONE, get(3, "a"), FORGETFUL),
         "a whole backup misses a sloppy put": (put(1, "a", strict=False), backup(2, missing=1)),
         "a partial backup misses a strict put": (A, backup(2, missing=2)),
         "a resent delete hits a default put": (
@@ -237,7 +243,11 @@ WRONG = {
     "contexts_replace": {
         "a value that was read stays": (A, READ_A, delete(3, b"saw a"), get(4, "a")),
         "a value is beside its successor": (A, READ_A, put(3, "b", b"saw a"), get(4, "ab", r=1)),
-        "a put is made twice around a delete": (*MADE_TWICE, last_get("a")),
+        "a put is made twice around a delete": (*MADE_TWICE, get(2, "a"), last_get()),
+        "a context from one owner replaces nothing": (
+            *(A, get(2, "a", r=1, returned=b"a"), put(3, "b", b"a")),
+            get(4, "ab"),
+        ),
         "a resent put returns": (*UNDONE, last_get("ab")),
         "a put's own value stays": (put(1, "a", returned=b"a"), put(2, "b", b"a"), get(3, "ab")),
     },
@@ -254,6 +264,8 @@ WRONG = {
             delete(2, **BY_OWNERS),
             get(3, "a"),
         ),
+        "racing puts leave siblings": (*RACE, Limits(**UP)),
+        "a fault began only after the race": (*RACE, faulty("n1", at=200, until=201, **UP)),
         "a put was slow without a fault": (SLOW_A, delete(2), get(3, "a"), NO_FAULT),
         "a delete deletes nothing": (A, delete(2), get(3, "a")),
         "a delete follows at the same instant": (SLOW_A, delete(1.02), last_get("a")),
@@ -289,6 +301,10 @@ WRONG = {
     "calls_answered": {"the last read fails": (get(1, outcome=FAILED, is_final=True),)},
     "writes_accepted": {
         "two siblings are too many": (put(0, "b"), TOO_MANY, NO_FAULT),
+        "racing puts have too many siblings": (
+            *(put(0, "b"), put(1, "a", outcome=FAILED, error=TOO_MANY.error)),
+            Limits(siblings=1, **UP),
+        ),
         "clocks are wrong": (put(1, "a", ttl=5, outcome=FAILED), WRONG_CLOCKS),
         "a strict put fails without a fault": (put(1, "a", outcome=UNKNOWN), NO_FAULT),
         "an addition fails without a fault": (add(1, "a", outcome=FAILED), NO_FAULT),
@@ -305,6 +321,7 @@ WRONG = {
             put(1, "a", strict=False, degraded=True),
             faulty("n1", "c1-n1", nodes=frozenset({"n1"})),
         ),
+        "a put that two writes overtook is degraded": (*OVERTAKEN, faulty("n1", at=0.5, **NODES)),
         "a get is degraded without a fault": (get(1, strict=False, degraded=True), NO_FAULT),
         "a put is degraded without a fault": (put(1, "a", strict=False, degraded=True), NO_FAULT),
         "a strict put is degraded": (put(1, "a", degraded=True),),
