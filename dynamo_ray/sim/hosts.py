@@ -56,10 +56,6 @@ class Host:
         return self.process is not None and self.process.is_paused
 
     @property
-    def is_frozen(self) -> bool:
-        return self.world.clocks[self.name].is_frozen
-
-    @property
     def is_serving(self) -> bool:
         return self.up and not self.paused and self.server is not None and not self.is_closing
 

@@ -37,6 +37,7 @@ from dynamo_ray.core.exact.content import ID_RETENTION_MS
 from dynamo_ray.core.exact.gc import BUSY_OPERATIONS
 from dynamo_ray.core.settings import Limits, Settings, Times
 from dynamo_ray.core.versions.digests import DIGEST_ABOVE
+from dynamo_ray.core.versions.mint import MAX_EXTRA_DOTS
 from dynamo_ray.sim.virtual.network import DEFAULT_LINKS, LinkQuality
 from dynamo_ray.sim.virtual.times import MILLISECOND
 from dynamo_ray.sim.virtual.world import World
@@ -172,6 +173,8 @@ class Plan:
     """If True, a node is cut off, is replaced, and returns after tombstones may have left."""
     digest_above: int = DIGEST_ABOVE
     """The size above which nodes send digests of states. Simulated states have about 110 bytes."""
+    extra_dots: int = MAX_EXTRA_DOTS
+    """The number of extra dots above which Python code shortens a context. Runs reach only few."""
     episodes: tuple[str, ...] = ()
     """Faults that come one after another, with healthy times between them (faults/episodes.py)."""
     batch_keys: int = 0
@@ -456,6 +459,9 @@ def _with_any_settings(world: World) -> Plan:
     if sessions.random() < SESSION_SHARE:
         plan = replace(plan, sessions=16, slow_return=sessions.random() < 0.5)
     plan = replace(plan, digest_above=world.stream("digests").choice((1, 150, *[DIGEST_ABOVE] * 3)))
+    plan = replace(
+        plan, extra_dots=world.stream("extra dots").choice((0, 1, *[MAX_EXTRA_DOTS] * 2))
+    )
     passes = world.stream("passes")
     if plan.real_storage and passes.random() < PASS_SHARE:
         plan = replace(plan, keys_per_pass=passes.choice((0, 2, 1000)))

@@ -4,7 +4,7 @@ import pytest
 
 from dynamo_ray.core.membership.detector import FailureDetector
 from dynamo_ray.core.settings import Times
-from dynamo_ray.sim.black_box.calls import OK, SECOND, Put
+from dynamo_ray.sim.black_box.calls import SECOND, Put
 from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.plan import Plan, draw_plan, with_shipped_settings
 from dynamo_ray.sim.run import Run
@@ -46,19 +46,3 @@ def test_split_in_halves_is_a_fault_of_several_machines():
 def test_node_that_stays_suspected_is_an_excuse_for_five_seconds(monkeypatch):
     monkeypatch.setattr(FailureDetector, "_has_recovered", lambda *_: False)
     assert faulty_machines("pause", "", 6, 7) == [1, 0]
-
-
-def excuses_for_late_mints(plan, fault, *moments_s):
-    with Run(1, plan, [fault]) as run:
-        run.begin()
-        run.world.run(max(moments_s))
-        limits, times = run.cluster.limits, [int(at * SECOND) for at in moments_s]
-    return [limits.may_be_minted_late(Put("app", b"k", at, at, OK, value=None)) for at in times]
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize("kind", ["freeze", "sleep", "pause"])
-def test_of_stopped_machines_only_a_frozen_one_excuses_a_late_mint(kind):
-    fault, is_frozen = Fault(kind, "n1", SECOND // 2, SECOND), kind == "freeze"
-    excuses = excuses_for_late_mints(Plan(), fault, 0.3, 0.7, 1.6, 3)
-    assert excuses == [False, is_frozen, is_frozen, False]

@@ -6,7 +6,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from dynamo_ray.core.versions.clock import Clock, Dot
-from dynamo_ray.core.versions.duplicate_puts import without_marks
+from dynamo_ray.core.versions.duplicate_puts import hidden_puts, without_marks
 from dynamo_ray.core.versions.mint import CONCURRENT, PUT_ID_BYTES
 from dynamo_ray.core.versions.self_contained import last_expiry_ms
 from dynamo_ray.core.versions.tickets import ISSUER_BYTES
@@ -45,7 +45,7 @@ def _covers_any(clocks: list[Clock], dots: list[Dot]) -> bool:
 def _has_replaced(state: State, context: bytes) -> bool:
     """Return whether all that `context` covers is already replaced in `state`."""
     clock = decode(context).clock
-    is_left = any(clock.covers(version.dot) for version in state.versions)
+    is_left = hidden_puts(state) or any(clock.covers(version.dot) for version in state.versions)
     return state.clock.includes(without_marks(clock)) and not is_left
 
 

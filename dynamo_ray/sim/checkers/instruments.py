@@ -25,6 +25,7 @@ from dynamo_ray.core.replica import replica as replicas
 from dynamo_ray.core.replica.fast_path import fast_record
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.replica.unpersisted import WriteQueue
+from dynamo_ray.core.versions import mint as minting
 from dynamo_ray.core.versions.mint import PUT_ID_BYTES
 from dynamo_ray.errors import DynamoError
 from dynamo_ray.process import runtime
@@ -83,6 +84,7 @@ def install(patches: Patches, cluster: Hosts) -> None:
     patches.set(disk_check, restart=lambda verdict: _current_node(cluster).restart_for(verdict))
     # Simulated states are small, so lower the size threshold to exercise delta records.
     patches.set(replicas, DELTA_THRESHOLD=0)
+    patches.set(minting, MAX_EXTRA_DOTS=plan.extra_dots)
     routing = partial(RoutingContext, digest_above=plan.digest_above)
     patches.set(coordinators, RoutingContext=routing)
     patches.set(gc, ID_RETENTION_MS=plan.tombstone_ms, BUSY_OPERATIONS=plan.busy_operations)

@@ -4,7 +4,15 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random
 
-from dynamo_ray.core.messages.messages import ClientPut, Merge, Mint, Minted, PutDone
+from dynamo_ray.core.messages.messages import (
+    ClientClocks,
+    ClientPut,
+    Fetch,
+    Merge,
+    Mint,
+    Minted,
+    PutDone,
+)
 from dynamo_ray.sim.cluster import SimCluster
 from dynamo_ray.sim.faults.nemesis import inject
 from dynamo_ray.sim.faults.schedule import Fault
@@ -12,9 +20,10 @@ from dynamo_ray.sim.network import WireFrame
 from dynamo_ray.sim.virtual.times import MILLISECOND, SECOND
 from dynamo_ray.sim.virtual.world import Process
 
-# A freeze is missing, because it would excuse a late mint.
+# A freeze is missing, because many would leave most clocks wrong.
 KINDS = (*["isolate"] * 6, *["pause"] * 3, "split", "cut", "sleep", "reset", "crash")
 MESSAGES = (*[ClientPut.KIND] * 6, *[Mint.KIND] * 2, Minted.KIND, Merge.KIND, PutDone.KIND)
+MESSAGES += ClientClocks.KIND, Fetch.KIND
 # From too short for a hedge, to long enough for several calls that are hedged twice.
 DURATIONS_MS = 10, 30, 60, 120, 120, 250
 RESET_SHARE = 0.1
@@ -36,7 +45,7 @@ class AimedFaults:
 
         def on_message(sender: str, receiver: str, frame: WireFrame) -> None:
             nonlocal others, key
-            if frame.kind in (ClientPut.KIND, Mint.KIND, Merge.KIND):
+            if frame.kind in (ClientClocks.KIND, ClientPut.KIND, Fetch.KIND, Mint.KIND, Merge.KIND):
                 key = frame.message.keys[0]
             if frame.kind == wanted and (others := others - 1) < 0:
                 self._strike(sender, receiver, key)

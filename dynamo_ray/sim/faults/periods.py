@@ -55,7 +55,6 @@ class FaultPeriods:
         self._faulty = list(self._faulty_places())
         for place in (*before, *self._faulty):
             self._note(place, self._looked_at)
-        self._note_freezes()
         self._looked_at, self._breaks = now, len(self._limits.breaks)
         is_overdue = now > max(self._faulty_at.values(), default=0) + RECOVERY_US
         for place, at in list(self._faulty_at.items()):
@@ -71,14 +70,6 @@ class FaultPeriods:
         if place not in self._open:
             self._open[place] = span = Span(place[0], since, peer=place[1])
             (self._limits.changes if place == RING else self._limits.faults).append(span)
-
-    def _note_freezes(self) -> None:
-        """Note the freezes, which may let a node mint a put after its call."""
-        cluster, limits = self._cluster, self._limits
-        hosts = [host for host in cluster.members.values() if not host.ended]
-        # The whole period counts, because the others must read the member's clock anew.
-        frozen = (self._open[one.name, ""] for one in hosts if one.is_frozen)
-        limits.freezes += (span for span in frozen if span not in limits.freezes)
 
     def _faulty_places(self) -> Iterator[Place]:
         cluster, network = self._cluster, self._cluster.network

@@ -1,7 +1,7 @@
 """Defines the kinds of faults, and generates random fault schedules for nemesis.py to inject.
 
 A fault starts either at a fixed time or at a *crash point*, which is the n-th event of some kind at
-a host, such as the second put at n1. Crash points find bugs much faster than random times do. Each
+a host, such as the third put at n1. Crash points find bugs much faster than random times do. Each
 fault is undone after its duration, or at the latest in the run's recovery phase. Membership changes
 and rolling restarts are not undone. The kinds of faults are:
 

@@ -12,11 +12,13 @@ import pytest
 
 from dynamo_ray.core.versions.clock import Clock, Dot
 from dynamo_ray.core.versions.context import CLOCK_AT
-from dynamo_ray.core.versions.version import Kind, State, Version, clock_of, encode
+from dynamo_ray.core.versions.mint import VersionBody, mint
+from dynamo_ray.core.versions.version import EMPTY_CLOCK, Kind, State, Version, clock_of, encode
 from dynamo_ray.sim.checkers.history import (
     FAILED,
     OK,
     UNKNOWN,
+    ClockRead,
     History,
     Read,
     ReapEvent,
@@ -219,7 +221,7 @@ def test_checker_reports_a_retried_put_that_one_node_applied_twice(sound: Histor
     assert "retry" in [violation.rule for violation in damaged.violations]
 
 
-def test_checker_reports_a_blind_put_that_fails_to_overwrite_an_existing_version(
+def test_checker_reports_a_put_that_fails_to_overwrite_a_version_that_it_has_read(
     sound: History,
 ) -> None:
     damaged = copy.deepcopy(sound)
@@ -227,7 +229,7 @@ def test_checker_reports_a_blind_put_that_fails_to_overwrite_an_existing_version
     new = current(damaged).versions[0].dot._replace(counter=99)
     both = (*current(damaged).versions, current(damaged).versions[0]._replace(dot=new))
     after = encode(State(current(damaged).clock.with_dot(new), tuple(sorted(both))))
-    damaged.on_minted("n1", 0, key, damaged.writes[-1].put_id, None, before, after)
+    damaged.on_minted("n1", 0, key, damaged.writes[-1].put_id, clock_of(before), before, after)
     assert "replaces" in [violation.rule for violation in damaged.violations]
 
 
@@ -237,6 +239,80 @@ def test_checker_reports_a_write_acknowledged_with_fewer_than_w_copies(sound: Hi
     copies = [encode(current(damaged)), None, None]
     damaged.on_acknowledged(write, 0, copies)
     assert [violation.rule for violation in damaged.violations] == ["quorum"]
+
+
+# ---- puts without a context that race
+
+ISSUER, OTHER_ISSUER = b"i" * 10, b"o" * 10
+
+
+class Race:
+    """Writes 1 and 2 of one key, which have read at the times 10 and 20. Node n1 has minted 1."""
+
+    def __init__(self, first: bytes, second: bytes, second_began: int = 0) -> None:
+        self.history = History()
+        for number, ticket, began in (1, first, 0), (2, second, second_began):
+            write = Write(number, "c", b"k", b"v", None, bytes([number]) * 16, 0, 2, False, began)
+            self.history.add_write(write)
+            self.history.on_clock_read(b"k", write.put_id, ClockRead(10 * number, b"", ticket))
+        self.second, self.held = write, None
+        self.mint(self.history.writes[0], EMPTY_CLOCK)
+
+    def mint(self, write: Write, replaced: bytes) -> None:
+        body = VersionBody(Kind.VALUE, 1, 0, write.ticket or write.put_id, b"v")
+        after = mint(self.held, Dot(b"n" * 30, write.number), replaced, body).state
+        put_id = write.put_id + write.ticket
+        self.history.on_minted("n1", 30, b"k", put_id, EMPTY_CLOCK, self.held, after)
+        self.held = after
+
+    def end_second(self, how: str) -> list[str]:
+        if how == "overtaken":
+            self.history.on_overtaken("n1", 30, b"k", self.second.put_id, EMPTY_CLOCK, self.held)
+        else:
+            self.mint(self.second, clock_of(self.held) if how == "replaces" else EMPTY_CLOCK)
+        return [violation.rule for violation in self.history.violations]
+
+
+def ticket(number: int, issuer: bytes = ISSUER) -> bytes:
+    return issuer + number.to_bytes(6)
+
+
+@pytest.mark.parametrize("how", ["replaces", "overtaken", "sibling"])
+@pytest.mark.parametrize(
+    "first, second, right",
+    [
+        (ticket(1), ticket(2), "replaces"),
+        (ticket(2), ticket(1), "overtaken"),
+        (ticket(1, OTHER_ISSUER), ticket(2), "sibling"),
+        (ticket(2, OTHER_ISSUER), ticket(1), "sibling"),
+        (b"", ticket(1), "sibling"),
+        (ticket(1), b"", "sibling"),
+    ],
+    ids=["higher", "lower", "foreign higher", "foreign lower", "first lacks", "second lacks"],
+)
+def test_checker_allows_one_result_of_a_race(first, second, right, how) -> None:
+    assert (Race(first, second).end_second(how) == []) == (how == right)
+
+
+def test_checker_reports_a_put_that_is_overtaken_by_one_that_had_read_before_it_began() -> None:
+    assert Race(ticket(2), ticket(1), second_began=11).end_second("overtaken") == ["rivals"]
+
+
+def test_checker_reports_a_put_that_reads_twice() -> None:
+    race = Race(ticket(1), ticket(2))
+    race.history.on_clock_read(b"k", race.second.put_id, ClockRead(40, b"", ticket(3)))
+    assert [violation.rule for violation in race.history.violations] == ["replaces"]
+
+
+@pytest.mark.parametrize("copies", [0, 1, 2])
+def test_overtaken_put_needs_the_copies_of_its_rival(copies: int) -> None:
+    race = Race(ticket(2), ticket(1))
+    race.end_second("overtaken")
+    history, race.second.outcome = race.history, OK
+    history.on_acknowledged(race.second, 40, [race.held] * copies)
+    assert [one.rule for one in history.violations] == ["quorum"] * (copies < 2)
+    history.finals[b"k"], history.owners[b"k"] = {"n1": race.held} if copies else {}, ("n1",)
+    assert ("nothing_lost" in complaints(history)) == (not copies)
 
 
 # ---- which losses are allowed

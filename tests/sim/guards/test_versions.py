@@ -7,7 +7,7 @@ import pytest
 
 from dynamo_ray.core.client import replies
 from dynamo_ray.core.client.call import Call
-from dynamo_ray.core.coordination import digest_replies, get, minted_keys, put
+from dynamo_ray.core.coordination import clock_read, digest_replies, get, minted_keys, put
 from dynamo_ray.core.messages.effects import Reply
 from dynamo_ray.core.messages.messages import Code, Mint, Refused
 from dynamo_ray.core.node import write_admission
@@ -15,8 +15,10 @@ from dynamo_ray.core.node.write_admission import WriteAdmission
 from dynamo_ray.core.replica import dot_allocator, replica, retried_puts
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.versions import merge as merging
-from dynamo_ray.core.versions import mint
+from dynamo_ray.core.versions.clock import Clock
+from dynamo_ray.core.versions.tickets import ISSUER_BYTES
 from dynamo_ray.core.versions.version import (
+    EMPTY_CLOCK,
     State,
     clock_of,
     decode,
@@ -63,6 +65,15 @@ ONCE_EACH = replace(
     odd_quorums=0.0,
     link_quality=LinkQuality(kept_by_cut=1.0),
 )
+# Clients write one key all the time, so that their reads and puts interleave.
+RACING = replace(
+    THREE,
+    nodes=3,
+    clients=4,
+    think_us=MS,
+    context_share=0.2,
+    link_quality=LinkQuality(delay_us=500, tail_us=2 * MS),
+)
 # Put ids are remembered for three seconds.
 FORGETFUL = replace(REPEATED, timeout_ms=300, timeout_max_s=0.3, linger_s=0.1)
 
@@ -83,9 +94,60 @@ def replaced_puts_forgotten(patch: Patch) -> None:
     patch.setattr(Replica, "_already_replaced", lambda self, held, state: set())
 
 
-def survivors_ignored(patch: Patch) -> None:
-    """Answer a put without a context, whatever the other owners report."""
-    patch.setattr(minted_keys.MintedKeys, "find_survivors", lambda *_: False)
+def first_answer_believed(patch: Patch) -> None:
+    """Take the minter's clock for the context, whatever the other owners have answered."""
+    patch.setattr(clock_read, "has_seen_all", lambda *_: True)
+
+
+def all_unseen_replaced(patch: Patch) -> None:
+    """Let a put that is not overtaken replace whatever its minter holds."""
+    original = replica.with_rivals
+    patch.setattr(
+        replica, "with_rivals", lambda held, *more: original(held, *more) and clock_of(held)
+    )
+
+
+def rivals_kept(patch: Patch) -> None:
+    original = replica.with_rivals
+    patch.setattr(
+        replica,
+        "with_rivals",
+        lambda held, context, ticket: original(held, context, ticket) and context,
+    )
+
+
+def later_mint_wins(patch: Patch) -> None:
+    def highest(held, context, ticket):
+        return original(held, context, ticket[:ISSUER_BYTES].ljust(len(ticket), b"\xff"))
+
+    original = replica.with_rivals
+    patch.setattr(replica, "with_rivals", highest)
+
+
+def tickets_shrink(patch: Patch) -> None:
+    original = dot_allocator.ticket_of
+    patch.setattr(dot_allocator, "ticket_of", lambda run, number: original(run, 10**9 - number))
+
+
+def overtaken_needs_no_copies(patch: Patch) -> None:
+    def hasty(self, node, minted):
+        if EMPTY_CLOCK in minted.contexts:
+            self._w = 1
+        return original(self, node, minted)
+
+    original = put.Put._first_minted
+    patch.setattr(put.Put, "_first_minted", hasty)
+
+
+def gaps_closed(patch: Patch) -> None:
+    """Shorten a context by letting it cover all earlier dots of the minter."""
+
+    def closed(minted, dot):
+        vector = {**decode(minted.context).clock.vector, dot.writer: dot.counter}
+        return original(minted, dot)._replace(short_context=encode(State(Clock(vector))))
+
+    original = replica.shortened
+    patch.setattr(replica, "shortened", closed)
 
 
 def refused_and_applied(patch: Patch) -> None:
@@ -185,16 +247,15 @@ def same_key_epoch(patch: Patch) -> None:
     patch.setattr(dot_allocator.DotAllocator, "next_dot", next_dot)
 
 
-def blind_replaces_nothing(patch: Patch) -> None:
-    def blind(state: bytes | None, dot: object, context: bytes | None, body: object) -> object:
-        return original(state, dot, mint.CONCURRENT if context is None else context, body)
-
+def contexts_replace_nothing(patch: Patch) -> None:
     original = replica.mint
-    patch.setattr(replica, "mint", blind)
+    patch.setattr(
+        replica, "mint", lambda state, dot, _, body: original(state, dot, EMPTY_CLOCK, body)
+    )
 
 
 def context_of_the_state(patch: Patch) -> None:
-    def wide(state: bytes | None, dot: object, context: bytes | None, body: object) -> object:
+    def wide(state: bytes | None, dot: object, context: bytes, body: object) -> object:
         minted = original(state, dot, context, body)
         seen = decode(clock_of(minted.state)).clock
         return minted._replace(delta=encode(State(seen, decode(minted.delta).versions)))
@@ -257,11 +318,53 @@ GUARDS = (
     Guard(
         "overwrites",
         "a put without a context replaces the values that only other owners hold",
-        survivors_ignored,
+        first_answer_believed,
         replace(THREE, nodes=3, partitions=1, clients=1, sessions=16, slow_return=True),
         None,
         ("puts_overwrite",),
         asks_stale_nodes=True,
+    ),
+    Guard(
+        "overwrites",
+        "a put without a context replaces no unseen write that had a context",
+        all_unseen_replaced,
+        RACING,
+        says="versions instead of",
+    ),
+    Guard(
+        "overwrites",
+        "a put replaces the rivals that have read before it",
+        rivals_kept,
+        RACING,
+        says="versions instead of",
+    ),
+    Guard(
+        "overwrites",
+        "of two rivals, the one that has read later wins, whichever is minted later",
+        later_mint_wins,
+        RACING,
+        says="though it held a rival that read later",
+    ),
+    Guard(
+        "overwrites",
+        "a node's tickets only grow",
+        tickets_shrink,
+        RACING,
+        says="which began after it had read",
+    ),
+    Guard(
+        "overwrites",
+        "an overtaken put is answered only once its rival has W copies",
+        overtaken_needs_no_copies,
+        RACING,
+        says="copies, but W=",
+    ),
+    Guard(
+        "minimal-contexts",
+        "a shortened context covers no unseen siblings",
+        gaps_closed,
+        replace(RACING, operations=20, extra_dots=0),
+        caught_by=("contexts_sound",),
     ),
     Guard(
         "fresh-ids",
@@ -281,8 +384,8 @@ GUARDS = (
     ),
     Guard(
         "put-modes",
-        "a put without a context replaces the minting node's versions",
-        blind_replaces_nothing,
+        "a put replaces the versions that its context covers",
+        contexts_replace_nothing,
         THREE,
         no_fault,
         ("no_breach",),

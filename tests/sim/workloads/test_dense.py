@@ -6,13 +6,11 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.core.client.mint_windows import OpenWindows, RoundTrips
 from dynamo_ray.core.lateness import MAX_KEYS
 from dynamo_ray.errors import OperationTimeoutError
 from dynamo_ray.sim.black_box.calls import OK
 from dynamo_ray.sim.faults.aimed import KINDS
 from dynamo_ray.sim.workloads.dense import DenseRun, dense_plan, run_dense
-from tests.support.assertions import disable_core_assertions
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(0)]
 
@@ -53,14 +51,6 @@ def caught_by(checker: str, **changes: Any) -> bool:
     """Return whether `checker` objects to one of the first few seeds."""
     results = (run_dense(seed, **changes) for seed in range(6))
     return any(one.checker == checker and not one.ok for x in results for one in x.verdicts)
-
-
-@pytest.mark.parametrize("way", ["Python", "C inline"])
-def test_late_mint_is_found_if_clients_do_not_hold_their_answers(monkeypatch, way: str) -> None:
-    disable_core_assertions(monkeypatch)
-    monkeypatch.setattr(OpenWindows, "open", lambda *_: None)
-    monkeypatch.setattr(RoundTrips, "window_s", lambda *_: 1.0)
-    assert caught_by("no_late_mints", **WAYS_TO_SERVE[way])
 
 
 def test_mint_of_a_failed_put_is_found_if_errors_deny_it(monkeypatch) -> None:

@@ -194,15 +194,7 @@ FAILED_RUNS = {
             batch_keys=400,
             short_segments=True,
         ),
-        (
-            Fault("stall", "n1", 700000, 2750000, "fsyncs"),
-            Fault("reset", "c1", 0, 0, after=("any coordinator", "survivor", 1)),
-            Fault("reset", "c2", 0, 0, after=("any coordinator", "survivor", 1)),
-            Fault("crowded", "n1", 0, 5000, "all disk", after=("any coordinator", "survivor", 2)),
-            Fault("crowded", "n2", 0, 5000, "all disk", after=("any coordinator", "survivor", 2)),
-            Fault("crowded", "n3", 0, 5000, "all disk", after=("any coordinator", "survivor", 2)),
-            Fault("crowded", "n4", 0, 5000, "all disk", after=("any coordinator", "survivor", 2)),
-        ),
+        (Fault("stall", "n1", 700000, 2750000, "fsyncs"),),
     ),
 }
 
