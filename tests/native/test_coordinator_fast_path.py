@@ -15,7 +15,15 @@ from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import claim, partition_of
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
 from dynamo_ray.core.messages.exact import ClientExact
-from dynamo_ray.core.messages.messages import ClientGet, ClientPut, Code, Mint, PutDone, Refused
+from dynamo_ray.core.messages.messages import (
+    ClientClocks,
+    ClientGet,
+    ClientPut,
+    Code,
+    Mint,
+    PutDone,
+    Refused,
+)
 from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.core.settings import Limits
 from dynamo_ray.core.versions.version import decode
@@ -23,6 +31,7 @@ from dynamo_ray.server.coordinator import server
 from dynamo_ray.server.coordinator.embedded import LocalConnection
 from dynamo_ray.wire.frames import HEADER_BYTES, pack
 from dynamo_ray.wire.options import ignore
+from tests.core.histories import ticket
 from tests.native.coordinator_paths import (
     CONFIG,
     MEMBERS,
@@ -44,18 +53,20 @@ TWO = RequestOptions(2, False)
 
 
 def request(rng: random.Random, keys: list[bytes], contexts: list[bytes], plain: float) -> Any:
-    """Return a random get or put. `plain` is the share of puts without context, TTL or delete."""
+    """Return a random read or put. `plain` is the share of puts with a ticket, and no TTL."""
     some = tuple(rng.choices(keys, k=rng.choice((1, 1, 1, 2, 7, 30))))
     quorum, strict = rng.choice((0, 0, 0, 1, 2, 3, 4)), rng.random() < 0.2
     if rng.random() < 0.4:
-        return ClientGet(some, RequestOptions(quorum, strict))
+        return rng.choice((ClientGet, ClientGet, ClientClocks))(
+            some, RequestOptions(quorum, strict)
+        )
     is_plain = rng.random() < plain
     values = [rng.randbytes(rng.choice((0, 3, 100, 20_000 if plain < 1 else 9000))) for _ in some]
     return ClientPut(
         some,
         tuple(one if is_plain or rng.random() < 0.8 else None for one in values),
-        tuple(None if is_plain else rng.choice([None, b"", *contexts]) for _ in some),
-        tuple(rng.randbytes(16) for _ in some),
+        tuple(b"" if is_plain else rng.choice([b"", *contexts]) for _ in some),
+        tuple(rng.randbytes(16) + (ticket(rng.getrandbits(40)) if is_plain else b"") for _ in some),
         tuple(0 if is_plain else rng.choice((0, 5000)) for _ in some),
         RequestOptions(quorum, strict),
     )
@@ -127,9 +138,9 @@ def test_coordinator_gives_same_results_with_and_without_fast_path(
 
 def put_of_new_keys(rng: random.Random) -> ClientPut:
     count = rng.choice((1, 1, 1, 1, 2, 2, 12, 65))
-    keys, context = [rng.randbytes(16) for _ in range(count)], rng.choice((None, b""))
+    keys = [rng.randbytes(16) for _ in range(count)]
     options = RequestOptions(rng.choice((1, 2)), rng.random() < 0.3)
-    return ClientPut(keys, keys, [context] * count, keys, [0] * count, options)
+    return ClientPut(keys, keys, [b""] * count, keys, [0] * count, options)
 
 
 @pytest.mark.extended
@@ -154,7 +165,7 @@ def test_both_paths_hedge_a_put_at_the_same_moment_and_node(clock: Clock) -> Non
 def test_mints_of_a_lone_request_have_the_same_deadlines_on_both_paths(clock, count) -> None:
     async def scenario(with_fast_path):
         cluster, keys = Cluster(clock, with_fast_path), [b"%16d" % n for n in range(count)]
-        cluster.ask_by_wire([(0, ClientPut(keys, keys, [None] * count, keys, [0] * count, TWO))])
+        cluster.ask_by_wire([(0, ClientPut(keys, keys, [b""] * count, keys, [0] * count, TWO))])
         assert cluster.begun == with_fast_path and cluster.expiries
         return Expiries(sorted(cluster.expiries))
 
@@ -178,7 +189,7 @@ def test_fast_path_hashes_keys_and_values_of_any_length_like_python(clock: Clock
         for with_fast_path in (True, False):
             clock.now, cluster = NOW_MS / 1000, Cluster(clock, with_fast_path)
             for number in range(2):
-                nothing = (None,) * len(keys), (0,) * len(keys)
+                nothing = (b"",) * len(keys), (0,) * len(keys)
                 put = ClientPut(keys, rows[0], nothing[0], rows[1], nothing[1], TWO)
                 cluster.ask_by_wire([(2 * number, put)])
                 cluster.drain(together=True)
@@ -205,7 +216,7 @@ def test_fast_path_hands_a_stalled_put_to_python_for_retry_but_keeps_a_get_until
         cluster.ask(0, ClientGet((b"key",), TWO))
         cluster.ask(
             1,
-            ClientPut((b"key",), (b"value",), (None,), (b"i" * 16,), (0,), TWO),
+            ClientPut((b"key",), (b"value",), (b"",), (b"i" * 16,), (0,), TWO),
         )
         for after_s, mints, left in ((0.09, 1, 0), (0.11, 2, 1), (0.8, 2, 1)):
             clock.now = NOW_MS / 1000 + after_s
@@ -230,7 +241,7 @@ def test_copies_of_a_put_expire_in_time_even_if_the_coordinator_was_suspended(
 
     async def scenario() -> None:
         cluster = Cluster(clock, with_fast_path)
-        cluster.ask(0, ClientPut((b"key",), (b"value",), (None,), (b"i" * 16,), (0,), TWO), 1.0)
+        cluster.ask(0, ClientPut((b"key",), (b"value",), (b"",), (b"i" * 16,), (0,), TWO), 1.0)
         end_ms = 1000 * (clock.now + 1.0 + 2 * SETTINGS.times.linger_s)
         clock.now += pause_s
         cluster.pass_on([0], "")  # the reply to the mint is read before the next tick
@@ -248,7 +259,7 @@ def overwritten(clock: Clock, with_fast_path: bool) -> Any:
     def put(key: bytes, value: bytes) -> None:
         number = next(ids)
         put_id = number.to_bytes(16, "big")
-        message = ClientPut((key,), (value,), (None,), (put_id,), (0,), TWO)
+        message = ClientPut((key,), (value,), (b"",), (put_id + ticket(number),), (0,), TWO)
         cluster.ask(number, message, 2.0)
 
     def pass_s(seconds: float) -> None:
@@ -395,7 +406,7 @@ def test_answer_over_the_clients_frame_limit_is_refused_as_too_long(
 ) -> None:
     async def scenario() -> None:
         cluster = Cluster(clock, with_fast_path)
-        put = ClientPut((b"key",), (b"v" * 9000,), (None,), (b"i" * 16,), (0,), TWO)
+        put = ClientPut((b"key",), (b"v" * 9000,), (b"",), (b"i" * 16,), (0,), TWO)
         cluster.ask_by_wire([(0, put)])
         cluster.drain(together=True)
         cluster.client._max_frame = 8000
@@ -454,7 +465,7 @@ def test_stopping_coordinator_refuses_new_requests(clock: Clock, with_fast_path:
     async def scenario() -> None:
         cluster = Cluster(clock, with_fast_path)
         cluster.server.leaving = True
-        put = ClientPut((b"key",), (b"value",), (None,), (b"i" * 16,), (0,), TWO)
+        put = ClientPut((b"key",), (b"value",), (b"",), (b"i" * 16,), (0,), TWO)
         cluster.ask_by_wire([(0, put), (1, ClientGet((b"key",), TWO))])
         assert cluster.answers == [(0, server.SHUTTING_DOWN), (1, server.SHUTTING_DOWN)]
         assert not cluster.waiting
@@ -543,7 +554,7 @@ def test_request_is_answered_or_passed_to_python_if_an_allocation_fails(clock: C
 
     async def scenario() -> None:
         keys = tuple(b"key %d" % i for i in range(12))
-        columns = keys, keys, (None,) * 12, tuple(bytes([i]) * 16 for i in range(12)), (0,) * 12
+        columns = keys, keys, (b"",) * 12, tuple(bytes([i]) * 16 for i in range(12)), (0,) * 12
         failed: list[bool] = []
         for failing in range(1000):
             cluster = Cluster(clock, with_fast_path=True)
@@ -633,7 +644,7 @@ def test_retried_put_reaches_the_node_with_its_retry_flag(clock: Clock) -> None:
     async def scenario() -> None:
         cluster = Cluster(clock, with_fast_path=True)
         again = RequestOptions(0, False, again=True)
-        put = ClientPut((b"key",), (b"value",), (None,), (b"i" * 16,), (0,), again)
+        put = ClientPut((b"key",), (b"value",), (b"",), (b"i" * 16,), (0,), again)
         cluster.ask(0, put)
         cluster.ask_by_wire([(1, put)])
         mints = [msgpack.unpackb(frame[HEADER_BYTES:]) for _, frame in cluster.said]

@@ -56,7 +56,8 @@ def test_c_extension_leaves_retried_oversized_or_invalid_writes_to_python():
         *({name: number} for name in numbers for number in (-1, 2**64)),
         {"id": ID[:-1]},
         {"is_exact": False},
-        {"row": (b"ordinary key", b"value", None, ID, 0)},
+        {"row": (b"ordinary key", b"value", b"", ID, 0)},
+        {"row": (b"ordinary key", None)},
     ):
         sent = Sent(**changes)
         assert sent.future is None and not sent.frames, list(changes)

@@ -69,7 +69,7 @@ def ask(cluster: Cluster, message: Any) -> Any:
 
 def put(
     value: bytes | None,
-    context: bytes | None = None,
+    context: bytes = b"",
     ttl_ms: int = 0,
     quorum: int = 0,
     strict: bool = False,
@@ -150,7 +150,7 @@ def test_forged_context_token_is_refused_at_any_position_in_a_batch_put(
 
 def test_put_with_an_absolute_expiry_is_served_alike_on_both_paths(clock: Clock) -> None:
     def scenario(cluster: Cluster) -> None:
-        assert not ask(cluster, put(b"key", None, absolute_ttl(WALL_MS))).failures
+        assert not ask(cluster, put(b"key", b"", absolute_ttl(WALL_MS))).failures
 
     assert on_both_paths(clock, scenario).begun == 1
 

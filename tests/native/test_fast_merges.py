@@ -30,6 +30,7 @@ from dynamo_ray.core.versions.version import (
 )
 from dynamo_ray.native import module
 from dynamo_ray.wire.frames import HEADER_BYTES, FrameReader
+from tests.core.histories import ticket
 from tests.native.node_paths import (
     INCARNATION,
     NODES,
@@ -47,7 +48,7 @@ pytestmark = pytest.mark.skipif(module() is None, reason="the C library is not b
 
 KEYS, PARTITIONS = of_one_route(1)
 PUT_IDS = [bytes([number]) * 16 for number in range(6)]
-STORED_IDS = [stored_put_id(one, b"new", None, 0) for one in PUT_IDS]
+STORED_IDS = [stored_put_id(one, b"new", CONCURRENT, 0) for one in PUT_IDS]
 # Two lives of each node. The tested node is NODES[1], so other writers sort on both sides of it.
 WRITERS = [
     node + INCARNATION + key_epoch.to_bytes(8, "big")
@@ -73,6 +74,10 @@ def random_clock(rng: random.Random, near: Clock) -> Clock:
     return clock(vector, beyond)
 
 
+def random_ticket(rng: random.Random) -> bytes:
+    return ticket(rng.getrandbits(48), rng.choice("aaab"))
+
+
 def random_state(rng: random.Random, near: State) -> bytes:
     """Return a state that shares some events, versions and put ids with `near`."""
     seen = random_clock(rng, near.clock)
@@ -82,18 +87,20 @@ def random_state(rng: random.Random, near: State) -> bytes:
     for dot in rng.sample(dots, min(len(dots), rng.choice((0, 1, 1, 1, 2, 5)))):
         kind, size = rng.choice(((Kind.VALUE, 3), (Kind.VALUE, 1200), (Kind.TOMBSTONE, 0)))
         put_id = rng.choice(STORED_IDS) if rng.random() < 0.3 else rng.randbytes(16)
+        put_id = random_ticket(rng) if rng.random() < 0.4 else put_id
         versions[dot] = Version(dot, kind, 7, 0, put_id, bytes(size))
     return encode(State(seen, tuple(versions[dot] for dot in sorted(versions))))
 
 
 def random_mint(rng: random.Random, held: bytes | None) -> Mint:
     seen = decode(held).clock if held else Clock()
-    contexts = None, CONCURRENT, encode_clock(seen), encode_clock(random_clock(rng, seen))
+    contexts = CONCURRENT, encode_clock(seen), encode_clock(random_clock(rng, seen))
     if rng.random() < 0.1:  # perhaps a retry
-        return Mint(KEYS, PARTITIONS, [b"new"], [None], [rng.choice(PUT_IDS)], [0])
+        return Mint(KEYS, PARTITIONS, [b"new"], [CONCURRENT], [rng.choice(PUT_IDS)], [0])
     value = rng.choice((None, b"", b"new", bytes(3000)))
     ttl_ms = rng.choice((0, 0, 1, 5000, absolute_ttl(WALL_MS + 9), MAX_ENCODED_TTL))
-    return Mint(KEYS, PARTITIONS, [value], [rng.choice(contexts)], [rng.randbytes(16)], [ttl_ms])
+    put_id = rng.randbytes(16) + rng.choice((b"", random_ticket(rng)))
+    return Mint(KEYS, PARTITIONS, [value], [rng.choice(contexts)], [put_id], [ttl_ms])
 
 
 def ask_both(nodes: tuple[Served, ...], message: Any) -> list[Any]:
@@ -130,20 +137,16 @@ def test_any_write_gives_same_bytes_with_and_without_fast_path() -> None:
             node.log.clear()
         state = random_state(rng, decode(held) if held else State())
         message = rng.choice((random_mint(rng, held), Merge(KEYS, PARTITIONS, [state])))
-        if rng.random() < 0.3:
-            message = replace(message, overwrites=isinstance(message, Mint) or [rng.random() < 0.9])
-        doubted = frozenset(PARTITIONS[: rng.random() < 0.2])
-        for node in nodes:
-            node.replica.doubted = doubted
+        if isinstance(message, Merge) and rng.random() < 0.3:
+            message = replace(message, has_ttl=True)
         before = nodes[1].taken
         reply = ask_both(nodes, message)
-        taken["reports"] += isinstance(message, Merge) and len(reply) == 4
+        taken["overtaken"] += isinstance(message, Mint) and reply[3] == [CONCURRENT]
         assert nodes[0].replica._corrections.waiting == nodes[1].replica._corrections.waiting
         if nodes[1].taken > before:
             after = nodes[1].maps[PARTITIONS[0]][KEYS[0]]
             taken[type(message).__name__] += 1
-            taken["overwrites"] += bool(message.overwrites)
-            taken["doubted"] += reply[-1] is True
+            taken["tickets"] += isinstance(message, Mint) and len(message.put_ids[0]) > 16
             taken["siblings"] += siblings(after) > 1
             taken["gaps"] += bool(decode(after).clock.beyond)
             taken["deltas"] += any(is_delta(record[2][0]) for record in nodes[1].log)
@@ -204,7 +207,9 @@ def test_hinted_copies_give_same_bytes_with_and_without_fast_path() -> None:
         nodes = (*both(), Served(NODES[1], with_fast_path=True))
         for turn in range(30):
             rows = rng.choices(range(len(keys)), k=rng.choice((1, 1, 4)))
-            mint = mint_of([keys[i] for i in rows], [partitions[i] for i in rows], bytes(turn))
+            mint = mint_of(
+                [keys[i] for i in rows], [partitions[i] for i in rows], bytes(turn), minter
+            )
             mint = replace(mint, put_ids=[rng.randbytes(16) for _ in rows])
             deltas = FrameReader().feed(minter.ask(frame_of(1, mint)))[0][2]
             for _ in range(rng.choice((1, 1, 2))):
@@ -276,7 +281,7 @@ def test_fast_path_takes_only_canonical_states_and_contexts() -> None:
 def test_key_written_at_several_nodes_in_turn_stays_on_the_fast_path() -> None:
     nodes = [Served(node, with_fast_path=True) for node in NODES]
     for turn, minter in enumerate(nodes * 2):
-        minter.ask(frame_of(1, mint_of(KEYS, PARTITIONS, b"%d" % turn)))
+        minter.ask(frame_of(1, mint_of(KEYS, PARTITIONS, b"%d" % turn, minter)))
         state = minter.maps[PARTITIONS[0]][KEYS[0]]
         for node in nodes:
             if node is not minter:
@@ -291,7 +296,7 @@ def test_c_and_python_prune_the_same_vector_clock_entries_for_retried_puts() -> 
     plain, fast = Served(), Served(with_fast_path=True)
     for node in (plain, fast):
         node.maps[PARTITIONS[0]][KEYS[0]] = state_of(marks | {WRITERS[0]: 1})
-        node.ask(frame_of(1, mint_of(KEYS, PARTITIONS, b"new")))
+        node.ask(frame_of(1, mint_of(KEYS, PARTITIONS, b"new", node)))
     assert plain.records() == fast.records()
 
 

@@ -18,16 +18,19 @@ from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, FetchedExact, FetchExact
 from dynamo_ray.core.messages.messages import (
+    ClientClocks,
     ClientGet,
     ClientPut,
     Fetched,
     GetDone,
     Merge,
     Mint,
+    Minted,
     PutDone,
 )
+from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.core.messages.read_replies import encode_read_reply
-from dynamo_ray.core.versions.version import State, clock_of, decode, is_canonical
+from dynamo_ray.core.versions.version import EMPTY_CLOCK, State, clock_of, decode, is_canonical
 from dynamo_ray.native import module, new_map
 from dynamo_ray.storage.codec import Columns, encode_columns
 from dynamo_ray.storage.frames import BATCH
@@ -38,7 +41,7 @@ from tests.native.node_paths import NODES, NOW_MS, RING, WALL_MS, Served, frame_
 from tests.native.test_exact_fast_path import KEYS, Owner
 from tests.native.test_exact_write_routing import cluster_of, random_writes
 from tests.native.test_fast_merges import KEYS as MERGED_KEYS
-from tests.native.test_fast_merges import PARTITIONS, random_state
+from tests.native.test_fast_merges import PARTITIONS, random_state, random_ticket
 
 pytestmark = [
     pytest.mark.skipif(module() is None, reason="the C library is not built"),
@@ -96,7 +99,8 @@ def test_node_survives_damaged_states_and_contexts(parts: int) -> None:
             message = Merge(MERGED_KEYS, PARTITIONS, [state], rng.choice((b"", NODES[0])))
         else:
             context = damaged(rng, clock_of(other), 300).tobytes()
-            message = Mint(MERGED_KEYS, PARTITIONS, [b"v"], [context], [rng.randbytes(16)], [0])
+            put_id = rng.randbytes(16) + rng.choice((b"", random_ticket(rng)))
+            message = Mint(MERGED_KEYS, PARTITIONS, [b"v"], [context], [put_id], [0])
         node.fast_path.begin(RING, NOW_MS, WALL_MS)
         is_taken = node.fast_path.take(array("B", frame_of(1, message)[HEADER_BYTES:]))
         node.fast_path.end()
@@ -121,7 +125,7 @@ def test_coordinator_survives_damaged_contexts_and_states(clock: Clock, parts: i
             payload = damaged(rng, requests[0], 300)
             if compiled.submit_payload(lambda *_: handle, payload):
                 taken["put"] += 1
-                assert msgpack.unpackb(payload)[5] in ([token], [None], [b""])
+                assert msgpack.unpackb(payload)[5] in ([token], [b""])
             assert compiled.submit_payload(lambda *_: handle, requests[1])
             compiled.end()
             cluster.gather_all()
@@ -136,6 +140,36 @@ def test_coordinator_survives_damaged_contexts_and_states(clock: Clock, parts: i
             cluster.waiting.clear()
             cluster.said.clear()
         assert all(500 < count * parts < 59_000 for count in taken.values()), taken
+
+    asyncio.run(scenario())
+
+
+def test_coordinator_survives_damaged_clocks_and_overtaken_puts(clock: Clock, parts: int) -> None:  # noqa: F811
+    async def scenario() -> None:
+        rng, taken, cluster = random.Random(7), Counter(), Cluster(clock, with_fast_path=True)
+        fast_path, handle = cluster.server._fast_path, SimpleNamespace(deadline=1e9)
+        fast_path.begin(clock.now, 50)
+        compiled, states = fast_path._compiled, [random_state(rng, State()) for _ in range(100)]
+        put = ClientPut([b"key"], [b"v"], [b""], [bytes(32)], [0], RequestOptions(1, False))
+        for request in (ClientClocks([b"key"]), put) * (10_000 // parts):
+            payload = pack((1, request.KIND, 1 << 40, *to_fields(request)))[HEADER_BYTES:]
+            assert compiled.submit_payload(lambda *_: handle, payload)
+            compiled.end()
+            cluster.gather_all()
+            state = rng.choice(states)
+            for node, _, call, _ in rng.sample(cluster.waiting, len(cluster.waiting)):
+                state = rng.choice((state, state, rng.choice(states)))
+                reply = Fetched([rng.choice((None, *[clock_of(state)] * 3))], True, bytes(16))
+                reply = Minted([state], [EMPTY_CLOCK]) if request is put else reply
+                payload = pack((call, reply.KIND, *to_fields(reply)))[HEADER_BYTES:]
+                payload = damaged(rng, payload, 300) if rng.random() < 0.4 else array("B", payload)
+                taken[reply.KIND] += compiled.take(fast_path._indexes[node], payload)
+            compiled.fall_back()
+            taken[request.KIND] += len(compiled.end()[0])
+            cluster.gather_all()
+            cluster.waiting.clear()
+            cluster.said.clear()
+        assert all(1000 < count * parts < 29_000 for count in taken.values()), taken
 
     asyncio.run(scenario())
 
@@ -228,11 +262,12 @@ def test_client_fast_path_survives_damaged_answers(parts: int) -> None:
     rng, answered = random.Random(2), 0
     sender = module().Sender(Connection(), Loop(), lambda: 1.0, lambda: None, lambda: None)
     sender.is_open = True
-    put = (b"key", b"value", None, bytes(16), 0), PutDone([b"c" * 69])
+    put = (b"key", b"value", b"", bytes(32), 0), PutDone([b"c" * 69])
     get = (b"key",), GetDone([b"s" * 120], [b"c" * 18], False)
+    clocks = (b"key", None), GetDone([b"t" * 16], [b"c" * 69], False)
     exact = (b"key",), ExactDone([0], [7], [b"value"], [1500])
     write = (b"key", b"value", 1, None, 0, bytes(16), 0), exact[1]
-    for row, reply in (put, get, exact, write) * (250 // parts):
+    for row, reply in (put, get, clocks, exact, write) * (200 // parts):
         sender.detach()
         payload = pack((101, reply.KIND, *to_fields(reply)))[HEADER_BYTES:]
         for _ in range(1000):

@@ -13,7 +13,7 @@ from dynamo_ray.core.versions.pruning import idle_writers
 from dynamo_ray.core.versions.self_contained import SELF_CONTAINED, last_expiry_ms
 from dynamo_ray.core.versions.version import EMPTY_CLOCK, clock_of, decode, hide_expired
 from dynamo_ray.native import new_map
-from tests.core.histories import dot, state, version, writer
+from tests.core.histories import dot, read_of, state, ticket, version, writer
 from tests.native.node_paths import NODES, WALL_MS, Served, compiled, frame_of, of_one_route
 
 pytestmark = compiled
@@ -90,9 +90,11 @@ def test_puts_with_lifetimes_give_the_same_bytes_and_never_outlive_a_self_contai
         for turn in range(1, 9):
             value = rng.choice((b"v", b"v", b"v", None))
             ttl_ms = rng.choice((0, 5, *[10 + turn] * 8)) if value else 0
-            put = [value], [rng.choice(contexts)], [rng.randbytes(16)], [ttl_ms]
-            message = Mint(keys, partitions, *put)
-            if rng.random() < 0.3:
+            minter = other if rng.random() < 0.3 else plain
+            context = rng.choice(contexts) or read_of(minter.maps[partitions[0]].get(keys[0]))
+            put_id = rng.randbytes(16) + rng.choice((b"", ticket(4 * turn + rng.randrange(9) * 32)))
+            message = Mint(keys, partitions, [value], [context], [put_id], [ttl_ms])
+            if minter is other:
                 other.ask(frame_of(1, message))
                 theirs = other.maps[partitions[0]][keys[0]]
                 contexts.append(clock_of(theirs))

@@ -84,10 +84,14 @@ class Peer:
         return await self.ask(Fetch([key], [partition_of(key, 4)]))
 
 
+def put_id():
+    return int(time.time() * 1000).to_bytes(6, "big") + os.urandom(10)
+
+
 def mint_of(key, value):
     """Return a put whose ticket lets it replace all earlier ones."""
-    put_id = int(time.time() * 1000).to_bytes(6, "big") + os.urandom(10) + ticket(next(TICKETS))
-    return Mint([key], [partition_of(key, 4)], [value], [CONCURRENT], [put_id], [0])
+    ids = [put_id() + ticket(next(TICKETS))]
+    return Mint([key], [partition_of(key, 4)], [value], [CONCURRENT], ids, [0])
 
 
 def test_event_loop_is_uvloop_when_the_c_extension_is_disabled(monkeypatch):

@@ -24,6 +24,7 @@ from dynamo_ray.core.messages.paxos import ALL_ACCEPTED, Accept, Accepted
 from dynamo_ray.core.messages.watches import Poll
 from dynamo_ray.core.node.fast_path import FastPathHooks
 from dynamo_ray.core.settings import Settings
+from dynamo_ray.core.versions.mint import CONCURRENT
 from dynamo_ray.native import has_poller, module
 from dynamo_ray.process import runtime
 from dynamo_ray.server.node import synced_appends
@@ -376,7 +377,7 @@ def test_paxos_accept_sent_from_c_has_an_unknown_outcome_if_no_valid_reply_arriv
 def test_reply_that_looks_like_a_write_request_is_not_executed(tmp_path, kind):
     async def scenario():
         async with owners(tmp_path, 2) as (one, other):
-            mint = Mint([b"stray"], [0], [b"value"], [None], put(b"").ids, [0])
+            mint = Mint([b"stray"], [0], [b"value"], [CONCURRENT], put(b"").ids, [0])
             stray = mint if kind == "Mint" else one.accept(b"stray")
 
             def reply_twice(to, *_):
@@ -399,7 +400,7 @@ def test_put_and_paxos_accepts_that_arrive_in_one_socket_read_are_each_logged_on
     async def scenario():
         async with owners(tmp_path) as (one,):
             for key in (b"creates the log's segment", b"key"):
-                mint = Mint([key], [0], [b"value"], [None], put(key).ids, [0])
+                mint = Mint([key], [0], [b"value"], [CONCURRENT], put(key).ids, [0])
                 with counting(monkeypatch, one.exact.proposer, "on_accept") as votes:
                     messages = one.accept(b"before"), mint, one.accept(b"after")
                     replies = [one.ask(message, within_ms=1000) for message in messages]

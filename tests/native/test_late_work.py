@@ -45,7 +45,7 @@ def values_at(cluster, node):
 def puts_beside_a_hung_owner(clock):
     cluster = Cluster(clock, with_fast_path=True, batches_late_work=True)
     for number, (key, value) in enumerate(VALUES.items()):
-        cluster.ask(number, ClientPut([key], [value], [None], [key], [0]), 1.0 + number)
+        cluster.ask(number, ClientPut([key], [value], [b""], [key], [0]), 1.0 + number)
         deliver_except(cluster, THIRD)
         if number == 10:
             pass_s(cluster, 0.3)
@@ -125,7 +125,7 @@ async def test_doubted_owner_does_not_count_in_c(clock):
 
 def with_large_value(clock, with_fast_path):
     cluster = Cluster(clock, with_fast_path, batches_late_work=True)
-    cluster.ask(0, ClientPut(KEYS[:1], [bytes(20_000)], [None], KEYS[:1], [0]))
+    cluster.ask(0, ClientPut(KEYS[:1], [bytes(20_000)], [b""], KEYS[:1], [0]))
     deliver_except(cluster)
     cluster.answers.clear()
     return cluster

@@ -42,9 +42,9 @@ def takes(node, copy):
 
 
 @either_path
-@pytest.mark.parametrize("overwrites", [(), [True]])
-def test_last_quarter_of_the_room_is_only_for_needed_copies(with_c, overwrites):
-    copies = [replace(one, overwrites=overwrites) for one in copies_for_owner()]
+@pytest.mark.parametrize("has_ttl", [False, True])
+def test_last_quarter_of_the_room_is_only_for_needed_copies(with_c, has_ttl):
+    copies = [replace(one, has_ttl=has_ttl) for one in copies_for_owner()]
     node = stand_in(copies, with_c)
     assert [takes(node, one) for one in copies] == [True] * 6 + [False] * 4
     needed = [replace(one, is_needed=True) for one in copies[6:]]

@@ -17,6 +17,7 @@ from dynamo_ray.core.versions.mint import CONCURRENT
 from dynamo_ray.native import module, new_map
 from dynamo_ray.native.node_path import compiled_node
 from dynamo_ray.wire.frames import HEADER_BYTES, FrameReader
+from tests.core.histories import ticket
 from tests.native.node_paths import (
     NODES,
     NOW_MS,
@@ -129,7 +130,7 @@ def test_fast_path_checksums_match_zlib_at_any_length() -> None:
     assert len(FrameReader().feed(answers)) == len(requests) == 699
     keys, partitions = of_one_route(20)
     for size in range(1, 700, 7):  # answers of all lengths
-        node.ask(frame_of(1, mint_of(keys, partitions, bytes([size % 251]) * size)))
+        node.ask(frame_of(1, mint_of(keys, partitions, bytes([size % 251]) * size, node)))
         (reply,) = FrameReader().feed(
             node.ask(frame_of(3, Fetch(keys[: size % 20 or 1], partitions[: size % 20 or 1])))
         )
@@ -240,7 +241,9 @@ def test_put_falls_back_to_python_if_the_key_needs_a_new_vector_clock_entry() ->
     for is_over in (True, False):
         (node.replica.dots.ended.add if is_over else node.replica.dots.ended.discard)(keys[0])
         node.fast_path.begin(RING, NOW_MS, WALL_MS)
-        taken = node.fast_path.take(frame_of(3, mint_of(keys, partitions, b"after"))[HEADER_BYTES:])
+        taken = node.fast_path.take(
+            frame_of(3, mint_of(keys, partitions, b"after", node))[HEADER_BYTES:]
+        )
         node.fast_path.end()
         assert taken is not is_over
 
@@ -288,10 +291,26 @@ def test_data_in_memory_matches_the_log_if_an_allocation_fails() -> None:
         node = Served(with_fast_path=True)
         node.ask(frame_of(1, mint_of(keys[:4], partitions[:4], b"before")))
         known = Merge(keys[:1], partitions[:1], [node.maps[partitions[0]][keys[0]]])
-        mints = [mint_of(keys, partitions, value) for value in (b"one", b"two", b"two")]
+        mints = [mint_of(keys, partitions, value, node) for value in (b"one", b"two", b"two")]
+        mints = [
+            replace(
+                one,
+                put_ids=[
+                    id_ + ticket(12 * min(turn, 1) + at) for at, id_ in enumerate(one.put_ids)
+                ],
+            )
+            for turn, one in enumerate(mints)
+        ]
         sibling = replace(mint_of(keys, partitions, b"sibling"), contexts=[CONCURRENT] * 12)
         copied = Merge(every[12:], where[12:], states, hint_for=NODES[2])
-        messages = copied, mints[0], sibling, Fetch(keys, partitions), *mints[1:], known
+        messages = (
+            copied,
+            *mints,
+            sibling,
+            Fetch(keys, partitions),
+            Fetch(keys, partitions, 0, True),
+            known,
+        )
         payloads = [frame_of(3, message)[HEADER_BYTES:] for message in messages]
         logged, done = [dict(of) for of in node.maps], None
         node.fast_path.begin(RING, NOW_MS, WALL_MS)
@@ -347,14 +366,14 @@ def test_compiled_node_raises_errors_for_invalid_arguments() -> None:
     for early in (node.end, lambda: node.take(b"")):
         with pytest.raises(RuntimeError, match="begin"):
             early()
-    one, few = array("Q", [0]), (b"",)
+    one, few = array("Q", [0, 0]), (b"",)
     rest = (set(), new_map(), new_map(), frozenset(), frozenset())
     with pytest.raises(ValueError, match="one epoch per partition"):
         node.begin(b"", one, *rest, few, {}, 0, 0, 0, 0, True, 0, {})
     with pytest.raises(ValueError, match="one epoch per partition"):
         node.begin(b"short", one, *rest, few * 2, {}, 0, 0, 0, 0, True, 0, {})
-    with pytest.raises(ValueError, match="64 bits"):
-        node.begin(b"", array("B", [0]), *rest, (bytes(8),) * 2, {}, 0, 0, 0, 0, True, 0, {})
+    with pytest.raises(ValueError, match="128 bits"):
+        node.begin(b"", array("Q", [0]), *rest, (bytes(8),) * 2, {}, 0, 0, 0, 0, True, 0, {})
 
 
 @compiled
@@ -366,7 +385,8 @@ def test_rolled_back_fast_path_request_leaks_no_memory() -> None:
     node.ask(frame_of(1, mint_of(keys, partitions, b"before")))
     node.replica.dots.ended.add(keys[1])
     payloads = [
-        frame_of(5, mint_of(keys, partitions, bytes(1000 + i)))[HEADER_BYTES:] for i in range(300)
+        frame_of(5, mint_of(keys, partitions, bytes(1000 + i), node))[HEADER_BYTES:]
+        for i in range(300)
     ]
     before = [dict(of) for of in node.maps]
     tracemalloc.start()

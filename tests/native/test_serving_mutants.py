@@ -181,7 +181,7 @@ CAUGHT_BY: dict[str, list[Mutant]] = {
         ),
         (SENDER, "PyBytes_GET_SIZE(items[ROW_ID]) == PUT_ID_SIZE", "1"),
         (SENDER, "`is_exact` && is_exact_write_row", "1"),
-        (SENDER, "`is_exact` ? 0 : CLIENT_PUT", "0"),
+        (SENDER, "`is_exact` ? 0 : PyTuple_GET_SIZE(row) == 2", "0"),
     ],
     SENDING + "c_extension_leaves_replies_with_a_failure_or_a_future_timestamp_to_python": [
         (SENDER, "`clock_ms` > read_u64", "clock_ms ? clock_ms - 1 : 0"),

@@ -9,6 +9,7 @@ from dynamo_ray.core.messages.encoding import to_fields
 from dynamo_ray.core.messages.messages import Fetch, Mint
 from dynamo_ray.core.messages.ranges import Range
 from dynamo_ray.core.settings import Settings
+from dynamo_ray.core.versions.mint import CONCURRENT
 from dynamo_ray.native import has_poller
 from dynamo_ray.wire.frames import pack
 from dynamo_ray.wire.handshake_protocol import connect
@@ -29,7 +30,7 @@ SMALL = Fetch([b"k"], [partition_of(b"k", 4)])
 def batch(number):
     keys = [b"%d/%d" % (number, at) for at in range(KEYS)]
     partitions, ids = [partition_of(key, 4) for key in keys], [put_id() for _ in keys]
-    return Mint(keys, partitions, [b"v"] * KEYS, [None] * KEYS, ids, [0] * KEYS)
+    return Mint(keys, partitions, [b"v"] * KEYS, [CONCURRENT] * KEYS, ids, [0] * KEYS)
 
 
 async def peer_of(cluster):

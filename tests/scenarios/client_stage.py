@@ -1,6 +1,7 @@
 """A client's real state machines, for the scripts in which the script plays the coordinators.
 
-The client has had quick answers from all of them. Each command is a method of ClientStage.
+The client has had quick answers from all of them, and its puts have their contexts. Each command is
+a method of ClientStage.
 """
 
 from types import SimpleNamespace
@@ -10,7 +11,7 @@ from dynamo_ray.core.client.call import Call, Ping
 from dynamo_ray.core.client.coordinators import Coordinators
 from dynamo_ray.core.client.replies import codes_of
 from dynamo_ray.core.client.timeouts import DefaultTimeout, Timeouts
-from dynamo_ray.core.messages.messages import LAPSED, ClientPut, Code, Failure, PutDone, Refused
+from dynamo_ray.core.messages.messages import ClientPut, Code, Failure, PutDone, Refused
 from dynamo_ray.core.settings import Settings
 from tests.core.client.calls import Named
 
@@ -36,7 +37,7 @@ class ClientStage:
         self.keys, count = keys, len(keys)
         columns = (
             [b"v"] * count,
-            [b"read" if is_update else None] * count,
+            [b"read"] * count,
             [bytes(16)] * count,
             [0] * count,
         )
@@ -64,18 +65,14 @@ class ClientStage:
         self.now = until
 
     def answer(self, name, *results):
-        """Answer each key with `ok`, `survivor`, or the code of a failure."""
+        """Answer each key with `ok`, or the code of a failure."""
         rows = list(enumerate(results))
-        codes = {at: Code[one.upper()] for at, one in rows if one not in ("ok", "survivor")}
+        codes = {at: Code[one.upper()] for at, one in rows if one != "ok"}
         failures = [Failure(at, code, 2, 0) for at, code in codes.items()]
-        unfinished = [at for at, one in rows if one == "survivor"]
-        self._reply(name, PutDone([b"context"] * len(rows), failures, unfinished))
+        self._reply(name, PutDone([b"context"] * len(rows), failures))
 
     def refuse(self, name, code):
         self._reply(name, Refused(Code[code.upper()]))
-
-    def lapse(self, name):
-        self._reply(name, Refused(Code.EXPIRED, LAPSED))
 
     def crash(self, name):
         attempt = self.pending.pop(name)
@@ -91,8 +88,7 @@ class ClientStage:
             if isinstance(one, Attempt):
                 self.pending[one.coordinator], put = one, one.message
                 text = f"client -> {one.coordinator}  put {b' '.join(put.keys).decode()}"
-                text += " (context)" * any(put.contexts) + " (again)" * put.options.again
-                self._say(text + f", until {one.mint_by:.3f} s" * bool(one.window_s))
+                self._say(text + " (again)" * put.options.again)
             elif isinstance(one, Ping):
                 self.heard = [name for name in one.coordinators if name not in self.hung]
                 heard = " ".join(self.heard) or "none"

@@ -26,6 +26,7 @@ from dynamo_ray.core.messages.effects import (
     SendToPeer,
 )
 from dynamo_ray.core.messages.messages import (
+    ClientClocks,
     ClientGet,
     ClientPut,
     Code,
@@ -43,6 +44,7 @@ from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.context import ContextKeys
 from dynamo_ray.core.versions.digests import DIGEST_ABOVE, is_digest
+from dynamo_ray.core.versions.duplicate_puts import without_marks
 from dynamo_ray.core.versions.version import Kind, Version, clock_of, decode, values
 from tests.core.histories import incarnation, placement
 
@@ -115,6 +117,7 @@ class Stage:
         self.queue: deque[tuple[str, str, Any, Any]] = deque()
         self.contexts: dict[str, bytes] = {}
         self.puts = 0
+        self.sent: dict[bytes, ClientPut] = {}  # the puts that have read their contexts, by id
         self.dies_at = ""
         self.ids = IdGenerator(b"stage")
         # The messages that wait, by the hung node that gets them or the stalled one that sent them.
@@ -244,20 +247,23 @@ class Stage:
         )
 
     def put(self, key: str, *words: str, **named: str) -> None:
-        """Put one value under a key, or under several with commas between them."""
+        """Put one value under a key, or under several with commas between them.
+
+        Without `context`, the client reads one first, unless it repeats the put with that `id`.
+        """
         value = words[0].encode() if words and words[0] != "strict" else None
         self.puts += 1
         put_id = named.get("id", str(self.puts)).encode().ljust(16, b".")
-        context = {"none": None, "concurrent": b""}.get(named.get("context", "none"))
-        if context is None and "context" in named:
-            context = self.contexts[named["context"]]
+        context = {**self.contexts, "concurrent": b""}[named.get("context", "concurrent")]
         self.dies_at = named.get("dies", "")
-        keys = key.encode().split(b",")
+        keys, keep = key.encode().split(b","), named.get("keep", key)
         columns = keys, *([one] * len(keys) for one in (value, context, put_id, 0))
-        mint_by_ms = int(1000 * (self.now_s + float(named["window"]))) if "window" in named else 0
-        options = RequestOptions(int(named.get("w", 0)), "strict" in words, mint_by_ms=mint_by_ms)
+        options = RequestOptions(int(named.get("w", 0)), "strict" in words)
         message = ClientPut(*columns, options)
-        self._ask(message, named.get("keep", key))
+        if "context" in named or put_id in self.sent:
+            self._ask(self.sent.get(put_id, message), keep)
+        else:
+            self._ask(ClientClocks(keys, options), (message, keep))
 
     def delete(self, key: str, **named: str) -> None:
         self.put(key, **named)
@@ -351,9 +357,13 @@ class Stage:
     def _silence_s(self, node: bytes) -> float:
         return self.now_s if self._names(node)[0] in self.hung else 0.0
 
-    def _ask(self, message: Any, keep: str) -> None:
+    def _ask(self, message: Any, keep: Any) -> None:
         self.steps = []
-        what = f"get {message.keys[0].decode()}"
+        self._send(message, keep)
+
+    def _send(self, message: Any, keep: Any) -> None:
+        what = "clock of" if isinstance(message, ClientClocks) else "get"
+        what += f" {message.keys[0].decode()}"
         if isinstance(message, ClientPut):
             value = message.values[0]
             name = message.keys[0].decode()
@@ -369,6 +379,12 @@ class Stage:
             self._deliver(source, target, to, message)
 
     def _deliver(self, source: str, target: str, to: Any, message: Any) -> None:
+        if source == "client" and self.dies_at == "ClientPut":
+            self.lines.append("client <- connection lost")
+            self.dies_at = ""
+            return self.crash(COORDINATOR)
+        if source == "client":
+            return self._send(message, to)
         if isinstance(message, ExchangeViews):
             return self._exchange_views(target)
         if target in self.hung:
@@ -431,9 +447,7 @@ class Stage:
         for effect in out:
             if isinstance(effect, ToNode):
                 (target,) = self._names(effect.node)
-                expires_ms = self._ms() + int(
-                    min(effect.timeout_s, effect.mint_by - self.now_s) * 1000
-                )
+                expires_ms = self._ms() + int(effect.timeout_s * 1000)
                 call = Call(self._machine_for(effect.message), effect, expires_ms)
                 self.queue.append((COORDINATOR, target, call, effect.message))
             elif isinstance(effect, ExchangeViews):
@@ -457,12 +471,14 @@ class Stage:
                 (target,) = self._names(effect.node)
                 self.queue.append((name, target, effect, effect.message))
 
-    def _to_client(self, request: Any, keep: str, reply: Any) -> None:
+    def _to_client(self, request: Any, keep: Any, reply: Any) -> None:
         key = request.keys[0]
         if isinstance(reply, Refused) or reply.failures:
             why = reply if isinstance(reply, Refused) else reply.failures[0]
             numbers = "" if isinstance(why, Refused) else f", {why.received} of {why.required}"
             text = f"{Code(why.code).name.lower()}{numbers}"
+        elif isinstance(request, ClientClocks):
+            return self._on_read(*keep, reply)
         elif isinstance(reply, PutDone):
             self.contexts[keep] = reply.contexts[0] or b""
             text = "ok"
@@ -477,6 +493,14 @@ class Stage:
             text += " (degraded)" if reply.degraded else ""
         self.lines.append(f"client <- {text}")
         self.steps.append((COORDINATOR, "client", text))
+
+    def _on_read(self, put: ClientPut, keep: str, read: Any) -> None:
+        text = "a context" + " and a ticket" * all(read.states) + " (degraded)" * any(read.flags)
+        self.lines.append(f"client <- {text}")
+        self.steps.append((COORDINATOR, "client", text))
+        ids = [put.put_ids[0] + (ticket or b"") for ticket in read.states]
+        self.sent[put.put_ids[0]] = replace(put, contexts=read.macs, put_ids=ids)
+        self.queue.append(("client", COORDINATOR, keep, self.sent[put.put_ids[0]]))
 
     # ---- formatting
 
@@ -502,10 +526,15 @@ class Stage:
         elif isinstance(message, Merge):
             text = f"{name} {keys} {' '.join(map(self._state, message.states))}"
             text += " needed" if message.is_needed else ""
+        elif isinstance(message, Fetch) and message.only_clocks:
+            return f"{name} the clock of {keys}"
         elif isinstance(message, Fetch):
             return f"{name} {keys}" + (" as a digest" if message.digest_above == 1 else "")
         elif isinstance(message, EXACT):
             return f"{name} {keys}" + (" again" if getattr(message, "again", False) else "")
+        elif isinstance(message, Fetched) and message.ticket:
+            clocks = (self._clock(x) if x else "nothing" for x in message.states)
+            return f"{name} {' '.join(clocks)}, ticket {int.from_bytes(message.ticket[-6:])}"
         elif isinstance(message, Minted | Fetched):
             return " ".join([name, *(self._state(x) if x else "nothing" for x in message.states)])
         elif isinstance(message, Refused):
@@ -519,9 +548,15 @@ class Stage:
             return "a digest"
         return "{" + ", ".join(self._version(one) for one in decode(held).versions) + "}"
 
+    def _clock(self, clock: bytes) -> str:
+        seen = without_marks(decode(clock).clock)
+        return "[" + ", ".join(map(self._dot, sorted([*seen.vector.items(), *seen.beyond]))) + "]"
+
     def _version(self, one: Version) -> str:
         payload = "deleted" if one.kind == Kind.TOMBSTONE else one.payload.decode()
-        (name,) = self._names(one.dot.writer[:8])
-        run = int.from_bytes(one.dot.writer[8:14], "big")
-        key_epoch = int.from_bytes(one.dot.writer[-8:], "big")
-        return f"{name}#{run}.{key_epoch}:{one.dot.counter} {payload}"
+        return f"{self._dot(one.dot)} {payload}"
+
+    def _dot(self, dot: tuple[bytes, int]) -> str:
+        writer, counter = dot
+        (name,) = self._names(writer[:8])
+        return f"{name}#{int.from_bytes(writer[8:14])}.{int.from_bytes(writer[-8:])}:{counter}"

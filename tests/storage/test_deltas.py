@@ -20,6 +20,7 @@ from dynamo_ray.storage.log import segment_path
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.repair import repair_store
 from dynamo_ray.storage.store import Store
+from tests.core.histories import ticket
 from tests.storage.disks import MemoryDisk
 from tests.storage.stores import OWNER, PARTITIONS, RANDOM8, looked_at, opening, started
 
@@ -70,10 +71,9 @@ class LoggedReplica:
         self.store.append_columns(Columns(record.partitions, record.keys, record.states, ()))
         self.replica.on_persisted(record.position)
 
-    def _manner(self, place: int, key: bytes) -> bytes | None:
+    def _manner(self, place: int, key: bytes) -> bytes:
         held = self.replica.maps[place].get(key)
-        some = None if held is None or self.chance.random() < 0.5 else clock_of(held)
-        return CONCURRENT if self.chance.random() < 0.85 else some
+        return CONCURRENT if held is None or self.chance.random() < 0.85 else clock_of(held)
 
     def snapshot(self) -> None:
         """Write a snapshot with puts in between, so that it may be ahead of its log position."""
@@ -111,7 +111,8 @@ def test_put_can_be_retried_if_a_power_loss_left_it_in_the_snapshot_but_not_in_t
     """
     node = LoggedReplica(1)
     first, second = (
-        Mint([b"a"], [PLACES[0]], [value], [None], [value * 8], [0]) for value in (b"v1", b"v2")
+        Mint([b"a"], [PLACES[0]], [value], [CONCURRENT], [value * 8 + ticket(number)], [0])
+        for number, value in enumerate((b"v1", b"v2"))
     )
     writer = node.store.begin_snapshot()
     node.mint(first)

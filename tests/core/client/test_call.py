@@ -12,7 +12,6 @@ from dynamo_ray.core.client.call import ROUNDS, Answer
 from dynamo_ray.core.client.timeouts import DefaultTimeout
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind, Outcome
 from dynamo_ray.core.messages.messages import (
-    LAPSED,
     ClientGet,
     ClientPut,
     Code,
@@ -24,16 +23,11 @@ from dynamo_ray.core.messages.messages import (
 from dynamo_ray.core.messages.options import RequestOptions
 from tests.core.client.calls import Named, Played, Sent
 
-PUT = ClientPut([b"k"], [b"v"], [None], [b"i" * 16], [0])
+PUT = ClientPut([b"k"], [b"v"], [b"read"], [b"i" * 16], [0])
 PUT_AGAIN = replace(PUT, options=RequestOptions(0, False, again=True))
 GET = ClientGet([b"k"])
 DONE = PutDone([b"context"])
 BUSY = Refused(Code.OVERLOADED, "busy")
-
-
-def with_contexts(put: ClientPut) -> ClientPut:
-    """Return a put that has no window."""
-    return replace(put, contexts=[b""] * len(put.keys))
 
 
 def code_of(effects: list[Any]) -> int:
@@ -157,14 +151,13 @@ def test_client_asks_replicas_to_remember_a_hedged_put_so_its_late_copy_is_dedup
     end: str,
 ) -> None:
     """Without the mark, the retry could mint a duplicate that an overwrite does not hide."""
-    put, again = with_contexts(PUT), with_contexts(PUT_AGAIN)
-    call, marked = Played(put, ["c1", "c2"]), PutDone([b"context with mark"])
+    call, marked = Played(PUT, ["c1", "c2"]), PutDone([b"context with mark"])
     call.start()
     call.on_silence("c1")
-    assert call.on_reply(DONE, put) == [Sent("c1", again)]
+    assert call.on_reply(DONE, PUT) == [Sent("c1", PUT_AGAIN)]
     out = {
-        "marked": lambda: call.on_reply(marked, again),
-        "refused": lambda: call.on_reply(BUSY, again),
+        "marked": lambda: call.on_reply(marked, PUT_AGAIN),
+        "refused": lambda: call.on_reply(BUSY, PUT_AGAIN),
         "lost": lambda: call.on_failure(True),
         "silent": lambda: call.on_silence("c1"),
         "late": call.on_deadline,
@@ -175,13 +168,13 @@ def test_client_asks_replicas_to_remember_a_hedged_put_so_its_late_copy_is_dedup
 def test_retried_batch_put_is_protected_from_duplicates_even_if_one_key_has_a_bad_context() -> None:
     failures = (Failure(0, Code.INVALID_CONTEXT, 0, 0),)
     call, marked = (
-        Played(with_contexts(THREE), ["c1", "c2"]),
+        Played(THREE, ["c1", "c2"]),
         PutDone([None, b"L+", b"M+"], failures),
     )
     call.start()
     (retry,) = call.on_silence("c1")
     first = PutDone([None, b"L", b"M"], failures)
-    (flag,) = call.on_reply(first, with_contexts(THREE))
+    (flag,) = call.on_reply(first, THREE)
     assert (flag.coordinator, flag.message.keys) == ("c1", [b"l", b"m"])
     assert flag.message.options.again and retry.message.options.again
     assert call.on_reply(PutDone([b"L+", b"M+"])) == [Answer(marked)]
@@ -192,10 +185,10 @@ def test_batch_put_reports_success_for_a_key_stored_by_the_first_attempt_but_ref
 ):
     first = PutDone([None, b"L", b"M"], (Failure(0, Code.INVALID_CONTEXT, 0, 0),))
     second = PutDone([None, b"M"], (Failure(0, Code.INVALID_CONTEXT, 0, 0),))
-    call = Played(with_contexts(THREE), ["c1", "c2"])
+    call = Played(THREE, ["c1", "c2"])
     call.start()
     call.on_silence("c1")
-    call.on_reply(first, with_contexts(THREE))
+    call.on_reply(first, THREE)
     assert call.on_reply(second) == [Answer(first)]
 
 
@@ -335,7 +328,7 @@ def test_put_that_may_have_been_applied_is_never_reported_as_a_definite_failure(
     assert BUSY in events or sum(isinstance(one, Sent) for one in out) <= ROUNDS * max(count, 1)
 
 
-THREE = ClientPut([b"k", b"l", b"m"], [b"v"] * 3, [None] * 3, [b"1", b"2", b"3"], [0] * 3)
+THREE = ClientPut([b"k", b"l", b"m"], [b"v"] * 3, [b"read"] * 3, [b"1", b"2", b"3"], [0] * 3)
 UNAVAILABLE = Failure(0, Code.UNAVAILABLE, 2, 1)
 
 
@@ -345,7 +338,7 @@ def test_unavailable_keys_alone_are_retried_at_another_coordinator() -> None:
     call.start()
     siblings = Failure(0, Code.TOO_MANY_SIBLINGS, 1, 2)
     poor = PutDone([None, b"L", None], (siblings, UNAVAILABLE._replace(index=2)))
-    only_m = ClientPut([b"m"], [b"v"], [None], [b"3"], [0])
+    only_m = ClientPut([b"m"], [b"v"], [b"read"], [b"3"], [0])
     assert call.on_reply(poor) == [Sent("c2", only_m)]
     assert call.on_reply(PutDone([b"M"])) == [Answer(PutDone([None, b"L", b"M"], (siblings,)))]
 
@@ -430,11 +423,10 @@ def test_put_that_fails_as_unavailable_and_then_as_overloaded_reports_the_overlo
 def test_put_is_retried_at_a_third_coordinator_if_the_second_is_unreachable_or_rejects_it(
     code: Code | None,
 ) -> None:
-    put = with_contexts(PUT)
-    call = Played(put, ["c1", "c2", "c3"])
+    call = Played(PUT, ["c1", "c2", "c3"])
     call.start()
     call.on_reply(POOR)
-    for answer in (Sent("c3", put), Answer(POOR)):
+    for answer in (Sent("c3", PUT), Answer(POOR)):
         out = call.on_failure(False) if code is None else call.on_reply(Refused(code, "no"))
         assert out == [answer]
 
@@ -654,7 +646,6 @@ def until_sent(call, heard):
 
 LOST = Refused(Code.UNKNOWN, "lost")
 CAUSES = {
-    Reason.LAPSED: lambda call: call.on_reply(Refused(Code.EXPIRED, LAPSED)),
     Reason.LATE: lambda call: until_sent(call, ["c2"]),
     Reason.OVERDUE: lambda call: until_sent(call, ["c1", "c2"]),
     Reason.SILENT: lambda call: until_sent(call, []),
@@ -662,7 +653,6 @@ CAUSES = {
     Reason.TOO_FEW_OWNERS: lambda call: call.on_reply(POOR),
     Reason.OVERLOAD: lambda call: call.on_reply(_answer_to([b"k"], {b"k": Code.OVERLOADED})),
     Reason.UPDATE: lambda call: call.on_reply(LOST),
-    Reason.SECOND_PUT: lambda call: call.on_reply(replace(DONE, unfinished=(0,))),
 }
 
 
@@ -680,24 +670,13 @@ def test_put_is_resent_with_its_id_unless_it_is_cancelled(reason, is_cancelled):
 
 
 def test_put_is_flagged_if_its_hedge_was_lost_even_beside_a_key_that_has_failed():
-    call = Played(with_contexts(THREE), ["c1", "c2"])
+    call = Played(THREE, ["c1", "c2"])
     call.start()
     call.on_silence("c1")
     call.on_failure(True)
-    (flag,) = call.on_reply(PutDone([None, b"L", b"M"], (UNAVAILABLE,)), with_contexts(THREE))
+    (flag,) = call.on_reply(PutDone([None, b"L", b"M"], (UNAVAILABLE,)), THREE)
     assert flag.coordinator == "c1" and flag.message.options.again
     assert flag.message.keys == [b"l", b"m"]
-
-
-def test_late_reply_to_the_first_put_is_not_taken_for_the_second_puts():
-    call = Played(PUT, ["c1", "c2"])
-    call.start()
-    call.on_silence("c1")
-    second = replace(PUT, contexts=[b"context"])
-    assert call.on_reply(replace(DONE, unfinished=(0,))) == [Sent("c2", second)]
-    assert call.on_reply(DONE, PUT) == []
-    (answer,) = call.on_deadline()
-    assert [one.code for one in answer.reply.failures] == [Code.UNKNOWN]
 
 
 @pytest.mark.parametrize("was_lost, least_s, most_s", [(False, 10, 13), (True, 1.5, 2)])

@@ -19,6 +19,7 @@ from dynamo_ray.core.coordination.coordinator import Coordinator, ToClient, ToNo
 from dynamo_ray.core.membership.ring import Ring, partition_of
 from dynamo_ray.core.messages.messages import (
     BUSY,
+    ClientClocks,
     ClientGet,
     Code,
     Fetch,
@@ -34,9 +35,9 @@ from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.clock import Dot
 from dynamo_ray.core.versions.duplicate_puts import is_mark
-from dynamo_ray.core.versions.version import clock_of, decode, decode_clock
+from dynamo_ray.core.versions.version import EMPTY_CLOCK, clock_of, decode, decode_clock
 from tests.core.coordination.routes import KEYS, ROUTING, keys_of_different_routes, put_of
-from tests.core.histories import dot, state, version
+from tests.core.histories import dot, seen, state, ticket, version
 
 WALL = 1_000
 NODES = [member.node for member in ROUTING.ring.members]
@@ -96,6 +97,9 @@ class Driver:
 
     def get(self, which: int) -> None:
         self.ask(ClientGet(_some(which), RequestOptions(0, bool(which & 1))))
+
+    def clocks(self, which: int) -> None:
+        self.ask(ClientClocks(_some(which), RequestOptions(which % 3 + 1, bool(which & 1))))
 
     def ask(self, message: Any) -> None:
         to = len(self.asked)
@@ -193,6 +197,9 @@ class Driver:
 
     def answer(self, call: ToNode, refuses: Sequence[int]) -> Any:
         message, letter = call.message, chr(call.node[0])
+        if isinstance(message, Fetch) and message.only_clocks:
+            clocks = [_clock_of(key) for key in message.keys]
+            return Fetched(clocks, not refuses, ticket(1, letter))
         if isinstance(message, Fetch):
             held = [state(version(dot(letter, 1), key + b"|")) for key in message.keys]
             return Fetched([None if row in refuses else one for row, one in enumerate(held)])
@@ -278,6 +285,9 @@ class Driver:
                 self.judge_put(asked, row, told.contexts[row], failed.get(row))
             elif row in failed:
                 assert told.states[row] is None
+            elif isinstance(asked, ClientClocks):
+                clocks = [_clock_of(key), *[EMPTY_CLOCK] * told.flags[row]]
+                assert KEYS.open(key, told.macs[row]) in clocks
             elif told.states[row] is not None:
                 assert all(v.payload == key + b"|" for v in decode(told.states[row]).versions)
 
@@ -287,13 +297,17 @@ class Driver:
         if token is not None:
             clock = KEYS.open(asked.keys[row], token)
             assert clock is not None, "the context belongs to another key"
-            seen = {Dot(*one) for one in decode_clock(clock).vector.items()}
-            own = {dot for dot in seen if not is_mark(dot.writer)}
-            assert seen and own <= self.minted[put_id] and len(seen - own) <= 1
+            dots = {Dot(*one) for one in decode_clock(clock).vector.items()}
+            own = {dot for dot in dots if not is_mark(dot.writer)}
+            assert dots and own <= self.minted[put_id] and len(dots - own) <= 1
             assert len(self.holders[put_id]) >= asked.options.quorum
         elif failure.code != Code.UNKNOWN:
             assert failure.code in (Code.UNAVAILABLE, Code.TOO_MANY_SIBLINGS, Code.OVERLOADED)
             assert not self.doubts[put_id], "a put that may be applied was reported as failed"
+
+
+def _clock_of(key: bytes) -> bytes:
+    return seen(dot("a", 1, key_epoch=int.from_bytes(key)))
 
 
 def _some(which: int) -> list[bytes]:
@@ -308,7 +322,7 @@ _CALLS = "ok ok ok all some refuse lost unsent"
 _steps = st.lists(
     st.tuples(
         st.sampled_from(
-            f"put put get ring ring hear told told suspect wake wake tick {_CALLS}".split()
+            f"put put get clocks ring ring hear told told suspect wake wake tick {_CALLS}".split()
         ),
         st.integers(0, 35),
     ),

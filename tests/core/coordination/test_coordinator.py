@@ -26,7 +26,6 @@ from dynamo_ray.core.messages.messages import (
 )
 from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.core.settings import Limits, Times
-from dynamo_ray.core.versions.duplicate_puts import marked_puts
 from dynamo_ray.core.versions.version import clock_of, decode
 from tests.core.coordination.coordinators import (
     GET,
@@ -903,23 +902,3 @@ def test_hinted_write_moves_on_to_the_next_fallback_node_if_its_target_has_becom
     (other,) = exchanged(at, SPARES[0])
     assert other.node == SPARES[1] and other.message.hint_for == OWNERS[1]
     assert to_client(reply(at, third, Merged()))
-
-
-@pytest.mark.parametrize(
-    "r, replies, age_ms, is_marked",
-    [
-        (2, [True, True], 0, False),
-        (2, [True, False], 0, True),
-        (2, [False, True], 200_000, True),
-        (1, [True], 100_000, True),
-        (1, [True], 100_002, False),
-    ],
-)
-def test_get_marks_a_put_that_most_owners_may_lack(r, replies, age_ms, is_marked) -> None:
-    at, (only,) = coordinator(), decode(HELD).versions
-    calls = ask(at, replace(GET, options=RequestOptions(r, False)))
-    for call, has_it in zip(calls, replies, strict=False):
-        fetched = Fetched([HELD if has_it else None])
-        out = at.on_reply(call.call, fetched, 0.0, only.wall_ms + age_ms)
-    (done,) = to_client(out)
-    assert marked_puts(decode(done.states[0]).clock) == ({only.put_id} if is_marked else set())

@@ -2,7 +2,7 @@
 
 Mints, answers, copies and comparisons happen in random order, and some are lost. In the end all
 copies are equal, and a put is missing only if a later put replaced it. At no moment does a node
-hide a live value. It shows a replaced one only if puts without a context make that doubtful.
+hide a live value, and in the end none shows a replaced one.
 """
 
 from collections import defaultdict
@@ -20,12 +20,12 @@ from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.clock import Clock, Dot
 from dynamo_ray.core.versions.duplicate_puts import hidden_puts, shown_puts
 from dynamo_ray.core.versions.merge import merge_all
-from dynamo_ray.core.versions.mint import CONCURRENT, stored_put_id
-from dynamo_ray.core.versions.version import State, clock_of, decode
-from tests.core.histories import incarnation, node_id
+from dynamo_ray.core.versions.mint import stored_put_id
+from dynamo_ray.core.versions.tickets import ISSUER_BYTES
+from dynamo_ray.core.versions.version import EMPTY_CLOCK, State, decode, put_ids_of
+from tests.core.histories import incarnation, node_id, read_of
 
 NOW_MS, KEY = 1_800_000_000_000, b"k"
-# Some of these seeds lose a value if hidden versions are dropped.
 HISTORIES, STEPS = range(500, 900), 150
 
 
@@ -36,6 +36,7 @@ class Put:
     mint: Mint
     context: Clock | None = None
     dots: dict[Dot, Clock] = field(default_factory=dict)
+    overtakers: set[bytes] = field(default_factory=set)  # the ids of the higher rivals that it met
 
     @property
     def id(self) -> bytes:
@@ -44,7 +45,9 @@ class Put:
         return stored_put_id(row.put_ids[0], row.values[0], row.contexts[0], 0)
 
     def had_seen(self, other: Put) -> bool:
-        """Return whether this put replaced a version of `other`."""
+        """Return whether this put replaced a version of `other`, or has overtaken it."""
+        if self.id in other.overtakers:
+            return True
         return any(clock.covers(dot) for clock in self.dots.values() for dot in other.dots)
 
 
@@ -86,15 +89,17 @@ class World:
         return decode(left) if left else State()
 
     def begin_put(self) -> None:
-        """Start a random put or delete, with or without a context, to be minted once or twice."""
+        """Start a random put or delete, with or without a ticket, to be minted once or twice."""
         number = len(self.puts)
-        held = self.rng.choice(self.nodes).maps[0].get(KEY)
-        context = CONCURRENT if self.context_share == 1 else None
-        context = clock_of(held) if held and self.rng.random() < self.context_share else context
+        reader = self.rng.choice(self.nodes)
+        held = reader.maps[0].get(KEY)
+        context = read_of(held)
         value = None if self.rng.random() < 0.2 else b"%d" % number
         id_ = self.now_ms.to_bytes(6, "big") + b"%010d" % number
+        if self.rng.random() >= self.context_share:
+            id_ += reader.dots.next_tickets(1)
         put = Put(Mint([KEY], [0], [value], [context], [id_], [0]))
-        put.context = decode(context).clock if context else None
+        put.context = decode(context).clock
         self.puts.append(put)
         is_twice = self.rng.random() < 0.6
         first, second = self.rng.sample(self.nodes, 2)
@@ -117,7 +122,10 @@ class World:
         known = node.recognised
         (*_, reply) = node.on_mint("co", mint or put.mint, self.now_ms)
         node.on_persisted(node.queue.last)
-        if node.recognised == known:
+        if reply.message.clocks[0] == EMPTY_CLOCK:
+            ids = put_ids_of(reply.message.states[0])
+            put.overtakers |= {x for x in ids if x > put.id and x.startswith(put.id[:ISSUER_BYTES])}
+        elif node.recognised == known:
             delta = decode(reply.message.states[0])
             put.dots |= {one.dot: delta.clock for one in delta.versions if one.put_id == put.id}
         if self.rng.random() >= self.lost:
@@ -134,7 +142,7 @@ class World:
             lacks = keys.on_minted(minted, maybe_applied)
             to = [node for node in self.nodes if lacks or node is not minter]
             copy = keys.merge_for(None).states[0]
-        else:  # a report or a repair spreads both versions
+        else:  # a repair spreads both versions
             first = keys.merge_for(None).states[0]
             copy = merge_all([first, minted.states[0]])
             to = self.nodes if copy != first else []
@@ -178,8 +186,10 @@ def check(world: World) -> State:
         for put in puts:
             if state is last or any(map(state.clock.covers, put.dots)):
                 assert survives(put, puts, visible(state)), f"{world.seed} hides a live value"
+    # A delete with the empty context replaces the minter's tombstones, so two can close a circle.
     doubtful = shown_puts(last.clock)
-    assert world.context_share < 1 or not doubtful, f"{world.seed} doubts a put with a context"
+    sweeping = {put.id for put in puts if put.mint.values == [None] and not put.context.vector}
+    assert doubtful <= sweeping, f"{world.seed} doubts a put"
     standing = [put for put in puts if put.id in visible(last) - doubtful]
     for put, later in product(standing, repeat=2):
         is_replaced = later.context and any(map(later.context.covers, put.dots))
@@ -192,11 +202,3 @@ def check(world: World) -> State:
 def test_puts_applied_at_two_nodes_lose_no_write_and_revive_no_overwritten_value(context_share):
     states = [check(World(seed, context_share)) for seed in HISTORIES]
     assert sum(bool(hidden_puts(one)) for one in states) > len(HISTORIES) / 50
-
-
-@pytest.mark.parametrize("seed", [554, 797])
-def test_live_value_is_hidden_unless_doubtful_puts_are_shown(seed, monkeypatch):
-    check(World(seed))
-    monkeypatch.setattr("dynamo_ray.core.versions.merge.with_doubtful_shown", lambda one, _: one)
-    with pytest.raises(AssertionError, match="hides a live value"):
-        check(World(seed))

@@ -85,11 +85,3 @@ def test_only_late_writes_to_an_overdue_node_turn_to_another() -> None:
     for call, node, sent_at in (1, A, 1.4), (2, A, 1.499), (3, B, 1.4):
         hedging.on_write(call, node, sent_at, 0)
     assert hedging.overdue_calls(1.5) == [0, 1]
-
-
-def test_put_without_a_context_leaves_an_overdue_node_only_once_that_would_drop_it() -> None:
-    hedging = with_overdue_node()
-    hedging.on_write(1, A, 1.4, 0)
-    hedging.hedge_no_sooner(1, 1.7)
-    assert hedging.overdue_calls(1.69) == [0]
-    assert hedging.overdue_calls(1.71) == [0, 1]

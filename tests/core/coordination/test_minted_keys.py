@@ -11,15 +11,15 @@ from dynamo_ray.core.messages.messages import Code, Failure, Merge, Mint, Minted
 from dynamo_ray.core.versions.duplicate_puts import mark_of, with_mark
 from dynamo_ray.core.versions.expiry import absolute_ttl
 from dynamo_ray.core.versions.merge import merge
-from dynamo_ray.core.versions.mint import stored_put_id
+from dynamo_ray.core.versions.mint import CONCURRENT, stored_put_id
 from dynamo_ray.core.versions.version import clock_of
 from tests.core.histories import dot, state, version
 
 KEYS = [b"a", b"b", b"c"]
-MINT = Mint(KEYS, [0, 1, 0], [b"v"] * 3, [None] * 3, [bytes(16)] * 3, [0] * 3)
+MINT = Mint(KEYS, [0, 1, 0], [b"v"] * 3, [CONCURRENT] * 3, [bytes(16)] * 3, [0] * 3)
 STATES = [state(version(dot("a", i), b"v")) for i in (1, 2, 3)]
 CLOCKS = [clock_of(one) for one in STATES]
-MARK = mark_of(bytes(16), stored_put_id(bytes(16), b"v", None, 0))
+MARK = mark_of(bytes(16), stored_put_id(bytes(16), b"v", CONCURRENT, 0))
 MANY = int(Code.TOO_MANY_SIBLINGS)
 ELSE = int(Code.NO_MEMORY)
 
@@ -97,7 +97,7 @@ def test_overload_error_becomes_outcome_unknown_if_an_earlier_attempt_may_have_w
 
 def test_old_date_is_reported_only_for_a_put_whose_expiry_depends_on_it() -> None:
     ttls_ms = [0, 60_000, absolute_ttl(60_000)]
-    put_ids = [stored_put_id(bytes(16), b"v", None, ttl_ms) for ttl_ms in ttls_ms]
+    put_ids = [stored_put_id(bytes(16), b"v", CONCURRENT, ttl_ms) for ttl_ms in ttls_ms]
     dated = version(dot("a", 1), b"v")._replace(wall_ms=1_000)
     states = [state(dated._replace(put_id=put_id)) for put_id in put_ids]
     it = MintedKeys(replace(MINT, ttls_ms=ttls_ms))

@@ -8,12 +8,13 @@ from dynamo_ray.core.coordination.put import Put
 from dynamo_ray.core.coordination.routing import Route
 from dynamo_ray.core.messages.effects import Done, Send
 from dynamo_ray.core.messages.messages import Code, Merge, Mint, Minted
+from dynamo_ray.core.versions.mint import CONCURRENT
 from dynamo_ray.core.versions.version import clock_of
 from tests.core.histories import dot, node_id, state, version
 
 A, B, C, D, E = (node_id(letter) for letter in "abcde")
 HELD = state(version(dot("a", 1), b"v"))
-MINT = Mint([b"k"], [7], [b"v"], [None], [b"i" * 16], [0])
+MINT = Mint([b"k"], [7], [b"v"], [CONCURRENT], [b"i" * 16], [0])
 OWNERS = "up", "suspected", "failing"
 # A full stand-in still takes a copy that W needs. The coordinator may know that it is full.
 STAND_INS = "roomy", "full", "known to be full", "exhausted", "failing"
@@ -41,7 +42,7 @@ class History:
             self._note(self.put.on_refused(node, Code.HINTS_FULL, merge))
         else:
             self.copies.add(merge.hint_for or node)
-            self._note(self.put.on_merged(node, request=merge))
+            self._note(self.put.on_merged(node))
 
     def _note(self, effects):
         for effect in effects:

@@ -15,19 +15,19 @@ from dynamo_ray.core.messages.effects import Done, PutOutcome, Send
 from dynamo_ray.core.messages.messages import Code, Failure, Merge, Mint, Minted
 from dynamo_ray.core.versions.duplicate_puts import mark_of, with_mark
 from dynamo_ray.core.versions.merge import merge
-from dynamo_ray.core.versions.mint import stored_put_id
+from dynamo_ray.core.versions.mint import CONCURRENT, stored_put_id
 from dynamo_ray.core.versions.version import clock_of
 from tests.core.histories import dot, node_id, state, version
 
 A, B, C, D, E = (node_id(letter) for letter in "abcde")
-MINT = Mint([b"k"], [7], [b"v"], [None], [b"i" * 16], [0])
+MINT = Mint([b"k"], [7], [b"v"], [CONCURRENT], [b"i" * 16], [0])
 HELD = state(version(dot("a", 1), b"v"))
 MINTED = Minted([HELD], [clock_of(HELD)])
 MERGE = Merge([b"k"], [7], [HELD])
 OK = Done(PutOutcome([clock_of(HELD)]))
 # A mint that another node may have done too. Its state gets a mark derived from the put id.
 AGAIN = replace(MINT, again=True)
-MARK = mark_of(b"i" * 16, stored_put_id(b"i" * 16, b"v", None, 0))
+MARK = mark_of(b"i" * 16, stored_put_id(b"i" * 16, b"v", CONCURRENT, 0))
 SECOND = with_mark(state(version(dot("b", 1), b"v")), MARK)
 SECOND_MINTED = Minted([SECOND], [clock_of(SECOND)])
 # The state of an ordinary mint, marked later because a second mint may exist.
@@ -195,7 +195,7 @@ def test_hedged_put_succeeds_if_only_one_node_refuses_it() -> None:
     ids=[*ENDS, "minted"],
 )
 def test_hedged_batch_with_a_refused_key_waits_for_the_other_node(end, code) -> None:
-    put = hedged(Mint([b"x", b"y"], [7, 7], [b"v"] * 2, [None] * 2, [b"i" * 16] * 2, [0] * 2))
+    put = hedged(Mint([b"x", b"y"], [7, 7], [b"v"] * 2, [CONCURRENT] * 2, [b"i" * 16] * 2, [0] * 2))
     reply = Minted([MARKED, None], [clock_of(MARKED), None], [Code.OK, FULL])
     put.on_minted(B, reply)
     assert put.on_merged(C) == []
@@ -210,10 +210,10 @@ def test_put_that_its_only_node_drops_at_the_deadline_was_not_applied() -> None:
 
 
 @pytest.mark.parametrize(
-    ("count", "context", "is_hedged"), [(9, b"c", True), (10, b"c", False), (10, None, True)]
+    ("count", "ticket", "is_hedged"), [(9, b"", True), (10, b"", False), (10, b"t" * 16, True)]
 )
-def test_batch_of_many_siblings_is_not_hedged(count, context, is_hedged) -> None:
-    mint = Mint(*([one] * count for one in (b"k", 7, b"v", context, b"i" * 16, 0)))
+def test_batch_of_many_siblings_is_not_hedged(count, ticket, is_hedged) -> None:
+    mint = Mint(*([one] * count for one in (b"k", 7, b"v", b"c", b"i" * 16 + ticket, 0)))
     assert hedged(mint).mints_at(B) == is_hedged
 
 
@@ -568,7 +568,7 @@ def test_fallback_replica_gets_a_copy_but_does_not_count_in_a_strict_quorum() ->
 
 
 def test_refused_key_in_a_batch_fails_alone() -> None:
-    batch = Mint([b"x", b"y"], [7, 7], [b"v"] * 2, [None] * 2, [b"i" * 16] * 2, [0] * 2)
+    batch = Mint([b"x", b"y"], [7, 7], [b"v"] * 2, [CONCURRENT] * 2, [b"i" * 16] * 2, [0] * 2)
     put = Put(batch, Route((A, B, C), (D, E)), 2)
     put.start()
     codes = [Code.OK, Code.TOO_MANY_SIBLINGS]

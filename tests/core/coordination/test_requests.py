@@ -58,7 +58,7 @@ def test_batch_put_fails_only_the_entries_with_an_invalid_key_value_or_context()
     keys = [b"", b"far too long", b"big", b"forged", b"good"]
     values = [b"v", b"v", bytes(11), b"v", None]
     other = KEYS.token(b"other", seen(dot("a", 1)))
-    message = put_of(keys=keys, values=values, contexts=[None, None, None, other, None])
+    message = put_of(keys=keys, values=values, contexts=[b"", b"", b"", other, b""])
     request = PutRequest(message, ROUTING)
     assert [group.rows for group in request.groups] == [[4]]
     request.on_outcome(request.groups[0], PutOutcome([seen(dot("a", 1))]))
@@ -81,11 +81,11 @@ def test_request_with_only_refused_keys_is_answered_at_once() -> None:
 
 
 def test_context_tokens_are_decoded_into_clocks_before_they_reach_nodes() -> None:
-    """Nodes receive None unchanged, empty bytes as CONCURRENT, and a token as its clock."""
+    """Nodes receive empty bytes as CONCURRENT, and a token as its clock."""
     clock = seen(dot("a", 1))
     token = KEYS.token(b"k", clock)
-    message = put_of(keys=[b"k"] * 3, contexts=[None, b"", token])
-    assert mint_of(PutRequest(message, ROUTING)).contexts == [None, CONCURRENT, clock]
+    message = put_of(keys=[b"k"] * 2, contexts=[b"", token])
+    assert mint_of(PutRequest(message, ROUTING)).contexts == [CONCURRENT, clock]
 
 
 def test_quorum_larger_than_n_is_refused() -> None:

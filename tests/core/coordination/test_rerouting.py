@@ -6,6 +6,7 @@ from dynamo_ray.core.coordination.rerouting import Part, reroute
 from dynamo_ray.core.membership.ring import Member, Ring
 from dynamo_ray.core.messages.messages import Fetch, Merge, Mint
 from dynamo_ray.core.messages.repair import Copy
+from dynamo_ray.core.versions.mint import CONCURRENT
 from tests.core.histories import node_id
 
 A, B, C, D, E, F = map(node_id, "abcdef")
@@ -20,7 +21,9 @@ def ring(*rows: tuple[bytes, ...]) -> Ring:
 def mint(*partitions: int, hint_for: bytes = b"") -> Mint:
     rows = len(partitions)
     ids, keys = [bytes(16)] * rows, [b"k"] * rows
-    return Mint(keys, list(partitions), [b"v"] * rows, [None] * rows, ids, [0] * rows, hint_for)
+    return Mint(
+        keys, list(partitions), [b"v"] * rows, [CONCURRENT] * rows, ids, [0] * rows, hint_for
+    )
 
 
 def merge(*partitions: int, hint_for: bytes = b"") -> Merge:

@@ -2,26 +2,26 @@
 
 Messages are delivered in any order, or lost, so these histories are far deeper than those of
 tests/sim/test_every_order.py. Time and connections are left out. Callers resend at any moment, and
-make second puts. The checkers in sim/black_box/ judge what the callers saw.
+their attempts may arrive after they have returned. The checkers in sim/black_box/ judge what the
+callers saw.
 """
 
 from dataclasses import replace
 from functools import partial
 from itertools import permutations
-from math import inf
 from random import Random
 
 import pytest
 
+from dynamo_ray.core.coordination.clock_read import ClockRead
 from dynamo_ray.core.coordination.put import Put
 from dynamo_ray.core.coordination.routing import Route
 from dynamo_ray.core.messages.effects import Done
-from dynamo_ray.core.messages.messages import Mint
-from dynamo_ray.core.versions.duplicate_puts import shown_puts, value_versions, visible_state
+from dynamo_ray.core.messages.messages import Fetch, Mint
+from dynamo_ray.core.versions.duplicate_puts import value_versions, visible_state
 from dynamo_ray.core.versions.merge import merge_all
 from dynamo_ray.core.versions.mint import CONCURRENT
-from dynamo_ray.core.versions.taking_effect import with_read_marks
-from dynamo_ray.core.versions.version import EMPTY_CLOCK, clock_of, decode
+from dynamo_ray.core.versions.version import EMPTY_CLOCK, clock_of
 from dynamo_ray.sim.black_box import calls, values
 from dynamo_ray.sim.black_box.limits import EVERY_MEMBER, Limits, Span
 from tests.core.replica.replicas import OWNED, A, B, C, merge_of, mint, replica
@@ -41,9 +41,9 @@ class History:
 
     def play(self):
         rng = self.rng
-        Write(self, rng.choice((None, CONCURRENT))).attempt()
+        Write(self, rng.choice((None, CONCURRENT))).begin()
         self.run()
-        self.steps.append(lambda: Write(self, None).attempt())
+        self.steps.append(lambda: Write(self, None).begin())
         for _ in range(rng.randint(1, 3)):
             self.steps.append(partial(self.later, rng.randint(0, 12), self.begin_caller))
         self.run()
@@ -70,13 +70,15 @@ class History:
 
     def begin_caller(self):
         if self.rng.random() < self.plain:
-            Write(self, None).attempt()
+            Write(self, None).begin()
         else:
             nodes = self.rng.sample([A, B, C], self.rng.choice((1, 2, 2, 2)))
-            self.read(nodes, lambda context: Write(self, context).attempt())
+            self.read(nodes, lambda context: Write(self, context).begin())
 
     def ask(self, node, message):
         at = self.nodes[node]
+        if isinstance(message, Fetch):
+            return at.on_fetch("coordinator", message)[-1].message
         handle = at.on_mint if isinstance(message, Mint) else at.on_merge
         reply = handle("coordinator", message, self.now // 1000)[-1].message
         at.on_persisted(at.queue.last)
@@ -96,7 +98,6 @@ class History:
             if len(states) < len(nodes):
                 return
             state = merge_all([*filter(None, states)] or [EMPTY_CLOCK])
-            state = with_read_marks(state, 0 if len(states) < 2 or len(set(states)) > 1 else inf)
             get.values = frozenset(one.payload for one in value_versions(visible_state(state, 0)))
             get.ended, get.outcome, get.returned = self.now, calls.OK, b"%d" % id(get)
             self.steps.append(partial(then, (clock_of(state), get.returned)))
@@ -113,79 +114,63 @@ class Write:
         value = b"%d" % len(history.calls.puts)
         self.record = calls.Put("writer", KEY, history.now, value=value, context=name, strict=False)
         history.calls.puts.append(self.record)
-        self.attempts, self.is_second = 0, False
+        self.attempts, self.put_id = 0, value.ljust(16)
+
+    def begin(self):
+        if self.clock is not None:
+            return self.attempt()
+        route = self.route()
+        read = ClockRead(Fetch([KEY], [OWNED], 0, True), route, 2, False, route.owners[0])
+        return self.perform(read, read.start())
+
+    def route(self):
+        return Route(
+            (A, B, C) if self.rng.random() < 0.4 else (*self.rng.sample([A, B, C], 3),), ()
+        )
 
     def attempt(self):
-        history, rng, value = self.history, self.rng, self.record.value
         if self.record.outcome == calls.OK:
             return
-        message = mint(KEY, value, self.clock, put_id=value)
-        message = replace(message, again=self.attempts > 0, overwrites=self.clock is None)
-        owners = (A, B, C) if rng.random() < 0.4 else tuple(rng.sample([A, B, C], 3))
-        put = Put(message, Route(owners, ()), 2)
+        message = mint(KEY, self.record.value, self.clock, self.put_id)
+        put = Put(replace(message, again=self.attempts > 0), self.route(), 2)
         self.attempts += 1
-        self.perform(put, self.is_second, put.start())
-        if self.attempts < 3 and rng.random() < 0.6:
-            history.later(rng.randint(0, 6), partial(self.resend, self.is_second))
+        self.perform(put, put.start())
+        if self.attempts < 3 and self.rng.random() < 0.6:
+            self.history.later(self.rng.randint(0, 6), self.attempt)
 
-    def resend(self, is_second):
-        if is_second == self.is_second:
-            self.attempt()
-
-    def perform(self, put, is_second, effects):
+    def perform(self, machine, effects):
         for effect in effects:
             if isinstance(effect, Done):
-                self.history.steps.append(partial(self.on_done, is_second, effect.outcome))
+                on_done = self.on_done if isinstance(machine, Put) else self.on_read
+                self.history.steps.append(partial(on_done, effect.outcome))
             else:
-                self.history.steps.append(partial(self.deliver, put, is_second, *_parts(effect)))
+                step = partial(self.deliver, machine, effect.node, effect.message)
+                self.history.steps.append(step)
 
-    def deliver(self, put, is_second, node, message):
-        history, perform = self.history, partial(self.perform, put, is_second)
-        is_late = isinstance(message, Mint) and message.overwrites and self.has_returned
-        if is_late or self.rng.random() < history.lost:  # rule no-late-mints
-            history.steps.append(lambda: perform(put.on_failure(node, True, message)))
-            return
-        reply = history.ask(node, message)
-        if self.rng.random() < history.lost:
-            history.steps.append(lambda: perform(put.on_failure(node, True, message)))
-        elif isinstance(message, Mint):
-            history.steps.append(lambda: perform(put.on_minted(node, reply)))
+    def deliver(self, machine, node, message):
+        history = self.history
+        reply = history.ask(node, message) if self.rng.random() >= history.lost else None
+        if reply is None or self.rng.random() < history.lost:
+            event = partial(machine.on_failure, node, True, message)
         else:
-            history.steps.append(lambda: perform(put.on_merged(node, reply, message)))
+            event = partial(getattr(machine, f"on_{type(reply).__name__.lower()}"), node, reply)
+        history.steps.append(lambda: self.perform(machine, event()))
 
-    @property
-    def has_returned(self):
-        return self.record.outcome == calls.OK
+    def on_read(self, outcome):
+        self.clock, self.record.degraded = outcome.states[0] or CONCURRENT, outcome.degraded
+        self.put_id += outcome.tickets[0] or b""
+        self.attempt()
 
-    def on_done(self, is_second, outcome):
-        if self.has_returned or is_second != self.is_second or outcome.failures:
-            return
-        if outcome.unfinished:
-            self.clock, self.is_second, self.attempts = outcome.contexts[0], True, 0
-            self.attempt()
-        else:
-            record = self.record
-            record.ended, record.outcome = self.history.now, calls.OK
-            record.degraded = bool(outcome.spared)
-
-
-def _parts(send):
-    return send.node, send.message
+    def on_done(self, outcome):
+        if self.record.outcome != calls.OK and not outcome.failures:
+            self.record.ended, self.record.outcome = self.history.now, calls.OK
 
 
 @pytest.mark.extended
 def test_resent_puts_undo_no_write_and_leave_no_replaced_value():
-    seeds = *range(1000), 70787, 75684  # in the last two, a duplicate also replaces another value
-    assert [(seed, wrong) for seed in seeds if (wrong := History(seed).play())] == []
+    assert [(seed, wrong) for seed in range(1000) if (wrong := History(seed).play())] == []
 
 
 @pytest.mark.slow
 def test_many_more_histories():
-    """rare-limits.md: a resent put stays as a sibling if nodes cannot tell what has replaced it."""
-    undecided = 0
-    for seed in range(100_000):
-        if wrong := (history := History(seed)).play():
-            shown = shown_puts(decode(history.nodes[A].maps[OWNED][KEY]).clock)
-            assert shown and all(one.startswith("contexts_replace") for one in wrong), (seed, wrong)
-            undecided += 1
-    assert undecided <= 3
+    assert [(seed, wrong) for seed in range(100_000) if (wrong := History(seed).play())] == []

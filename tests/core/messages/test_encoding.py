@@ -19,6 +19,7 @@ from dynamo_ray.core.messages.exact import (
     Operate,
 )
 from dynamo_ray.core.messages.messages import (
+    ClientClocks,
     ClientGet,
     ClientPut,
     ClientTraced,
@@ -90,7 +91,7 @@ from dynamo_ray.core.messages.watches import ClientPoll, Notices, Poll
 from dynamo_ray.core.versions.expiry import KEEP_TTL, MAX_ENCODED_TTL
 
 ID = b"i" * 16
-PUT = ClientPut([b"k"], [b"v"], [None], [ID], [0])
+PUT = ClientPut([b"k"], [b"v"], [b""], [ID], [0])
 GET = ClientGet([b"k"])
 EXACT = ClientExact(
     [b"k", b"k", b"l", b"m"],
@@ -141,7 +142,11 @@ MESSAGES: list[Any] = [
     CommitTransfer(1, 4, 2, b"token"),
     TransferCommitted(),
     PUT,
+    replace(PUT, put_ids=[ID + ID]),
     GET,
+    ClientClocks([b"k"]),
+    Fetch([b"k"], [1], only_clocks=True),
+    Fetched([b"clock"], True, ID),
     PutDone([b"c", None], (Failure(1, Code.UNKNOWN, 2, 1, "why"),)),
     GetDone([b"s"], [b"seal"], True, (Failure(0, Code.UNAVAILABLE, 2, 1),)),
     PutDone([], []),
@@ -251,6 +256,8 @@ BAD_PUTS: list[dict[str, Any]] = [
     {"values": []},
     {"values": None},
     {"contexts": [0]},
+    {"contexts": [None]},
+    {"put_ids": [ID + b"half a ticket"]},
     {"put_ids": [b"short"]},
     {"put_ids": [None]},
     {"put_ids": 5},
@@ -303,7 +310,7 @@ _near = st.one_of(_plain, st.sampled_from([[b"k"], [ID], [0], [None], 0, False, 
 
 
 @pytest.mark.extended
-@given(st.sampled_from([40, 41]), st.lists(_near, max_size=9))
+@given(st.sampled_from([40, 41, 49]), st.lists(_near, max_size=9))
 def test_malformed_client_request_raises_only_bad_message_error(
     kind: int, given: list[Any]
 ) -> None:

@@ -39,7 +39,7 @@ def merge(*partitions: int, durable: bool = False) -> Merge:
 
 def mint(*partitions: int) -> Mint:
     rows = len(partitions)
-    return Mint([b"k"] * rows, list(partitions), [b"v"] * rows, [None] * rows, [], [0] * rows, b"")
+    return Mint([b"k"] * rows, list(partitions), [b"v"] * rows, [b""] * rows, [], [0] * rows, b"")
 
 
 ABOUT_0: list[Any] = [

@@ -29,7 +29,7 @@ from dynamo_ray.core.node.node import VIEW_NOT_SAVED, Node
 from dynamo_ray.core.replica.fast_path import FastResults
 from dynamo_ray.core.replica.pages import COPY_KEYS
 from dynamo_ray.core.settings import Durability, Settings
-from tests.core.histories import dot, incarnation, placement, shown, state, version
+from tests.core.histories import dot, incarnation, placement, read_of, shown, state, version
 from tests.core.node.nodes import (
     HELD,
     LATER,
@@ -370,7 +370,8 @@ def test_every_request_is_answered_once_and_no_reply_contains_unpersisted_data(
             asked += 1
             name = b"%d" % asked
             held = state(version(dot("b", asked), name), also_seen=[dot("b", 1)])
-            messages = {"mint": mint(b"k", name, put_id=name), "merge": merge_of(b"k", held)}
+            context = read_of(at.replica.maps[OWNED].get(b"k"))
+            messages = {"mint": mint(b"k", name, context, name), "merge": merge_of(b"k", held)}
             out = at.on_request(asked, messages.get(event, FETCH), LATER, NOW, WALL)
             records += [effect for effect in out if isinstance(effect, Persist)]
         elif event == "append" and logged < len(records):

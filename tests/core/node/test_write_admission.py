@@ -26,7 +26,7 @@ from dynamo_ray.core.replica.unpersisted import size_of
 from dynamo_ray.core.settings import MIB
 from dynamo_ray.core.versions.mint import CONCURRENT
 from dynamo_ray.core.versions.version import decode_clock
-from tests.core.histories import dot, incarnation, state, version
+from tests.core.histories import dot, incarnation, read_of, state, version
 from tests.core.node.nodes import B, answers, ask, code_of, node
 from tests.core.replica.replicas import FOREIGN, OWNED, merge_of, mint
 
@@ -52,6 +52,10 @@ def holding(memory: float = 0.0, space: DiskSpace | None = None) -> Node:
     return at
 
 
+def overwrite(at: Node, key: bytes, value: bytes | None, **options: Any) -> Mint:
+    return mint(key, value, read_of(at.replica.maps[OWNED].get(key)), **options)
+
+
 def copy_of(key: bytes, value: bytes | None, **options: Any) -> Merge:
     return merge_of(key, state(version(dot("b", 7), value)), **options)
 
@@ -65,7 +69,7 @@ def test_full_node_refuses_new_data_and_reports_its_memory_usage_and_limit() -> 
         Code.NO_MEMORY, "a node is at its memory limit (1 MB used, limit 1 MB)"
     )
     assert at.admission.shortage == "memory"
-    for grows in (mint(b"held", LONG + b"."), mint(b"held", b"v", context=CONCURRENT)):
+    for grows in (overwrite(at, b"held", LONG + b"."), mint(b"held", b"v", context=CONCURRENT)):
         assert code_of(ask(at, grows)) == Code.NO_MEMORY
     assert b"new" not in at.replica.maps[OWNED]
 
@@ -75,7 +79,7 @@ def test_node_out_of_memory_still_serves_reads_deletes_and_puts_that_add_no_byte
     assert isinstance(settled(at, ask(at, Fetch([b"held"], [OWNED]))), Fetched)
     for key, value in ((b"held", LONG), (b"held", b"short"), (b"held", None), (b"none", None)):
         assert isinstance(
-            settled(at, ask(at, mint(key, value, put_id=str(value).encode()[:9]))), Minted
+            settled(at, ask(at, overwrite(at, key, value, put_id=str(value).encode()[:9]))), Minted
         )
 
 
@@ -84,7 +88,14 @@ def test_delete_in_a_batch_succeeds_although_new_data_is_refused() -> None:
     at = holding(1.0)
     keys, values = [b"new", b"held", b"other"], [b"v", None, LONG]
     ids = [b"%016d" % i for i in range(3)]
-    message = Mint(keys, [OWNED] * 3, values, [None] * 3, ids, [0] * 3)
+    message = Mint(
+        keys,
+        [OWNED] * 3,
+        values,
+        [read_of(at.replica.maps[OWNED].get(key)) for key in keys],
+        ids,
+        [0] * 3,
+    )
     minted = settled(at, ask(at, message))
     assert list(minted.codes) == [Code.NO_MEMORY, Code.OK, Code.NO_MEMORY]
     assert [one is None for one in minted.states] == [True, False, True]
@@ -147,10 +158,10 @@ def test_node_short_of_disk_space_serves_only_reads_and_deletes() -> None:
     at = holding(space=SHORT)
     assert at.admission.shortage == "disk" and at.admission.disk.is_critical
     for value in (b"v", LONG):
-        assert code_of(ask(at, mint(b"held", value))) == Code.READ_ONLY
+        assert code_of(ask(at, overwrite(at, b"held", value))) == Code.READ_ONLY
     assert code_of(ask(at, copy_of(b"x", LONG))) == Code.READ_ONLY
     assert isinstance(settled(at, ask(at, copy_of(b"x", None))), Merged)
-    assert isinstance(settled(at, ask(at, mint(b"held", None))), Minted)
+    assert isinstance(settled(at, ask(at, overwrite(at, b"held", None))), Minted)
     assert isinstance(settled(at, ask(at, Fetch([b"held"], [OWNED]))), Fetched)
 
 
@@ -183,7 +194,7 @@ def test_put_is_refused_as_overloaded_until_a_snapshot_frees_disk_space() -> Non
     at = holding(space=passing)
     assert at.admission.shortage == "", "no operator action is needed"
     assert code_of(ask(at, mint(b"x", b"v"))) == Code.OVERLOADED
-    assert isinstance(settled(at, ask(at, mint(b"held", None))), Minted)
+    assert isinstance(settled(at, ask(at, overwrite(at, b"held", None))), Minted)
     assert isinstance(settled(at, ask(at, copy_of(b"x", LONG))), Merged)
     for space, lack in (
         (
@@ -270,9 +281,9 @@ def test_memory_accounting_matches_the_stored_data_after_random_writes_and_log_f
     for number, (which, size, event) in enumerate(events):
         key, put_id, out = b"key" * which + b"k", b"%d" % number, []
         if event == "p":
-            out = ask(at, mint(key, bytes(size), put_id=put_id))
+            out = ask(at, overwrite(at, key, bytes(size), put_id=put_id))
         elif event == "d":
-            out = ask(at, mint(key, None, put_id=put_id))
+            out = ask(at, overwrite(at, key, None, put_id=put_id))
         elif event == "m":
             held = state(version(dot("b", number + 1), bytes(size)))
             out = ask(at, merge_of(key, held, hint_for=B, partition=FOREIGN))
@@ -300,7 +311,8 @@ def test_hint_delivery_pauses_if_the_owner_has_no_room(reply: Refused) -> None:
 
 def test_full_node_that_takes_some_large_puts_of_a_batch_returns_valid_contexts():
     at, ids = holding(1.0), [b"a" * 16, b"b" * 16]
-    puts = Mint([b"held", b"new"], [OWNED] * 2, [LONG] * 2, [None] * 2, ids, [0] * 2)
+    contexts = [read_of(at.replica.maps[OWNED][b"held"]), CONCURRENT]
+    puts = Mint([b"held", b"new"], [OWNED] * 2, [LONG] * 2, contexts, ids, [0] * 2)
     minted = settled(at, ask(at, replace(puts, digest_above=100)))
     assert minted.codes == [Code.OK, Code.NO_MEMORY]
     assert list(decode_clock(minted.contexts[0]).vector.values()) == [2]

@@ -12,7 +12,7 @@ from dynamo_ray.core.replica.dot_allocator import DotAllocator
 from dynamo_ray.core.replica.replica import NOT_READY, Replica
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.merge import merge
-from dynamo_ray.core.versions.mint import mint
+from dynamo_ray.core.versions.mint import CONCURRENT, mint
 from tests.core.histories import (
     KEY,
     History,
@@ -21,6 +21,7 @@ from tests.core.histories import (
     histories,
     incarnation,
     node_id,
+    read_of,
     seen,
     shown,
     state,
@@ -55,7 +56,7 @@ def test_restarted_node_writes_under_a_new_vector_clock_id() -> None:
 
 def test_node_refuses_writes_until_it_has_a_unique_id_for_its_current_run() -> None:
     node = Replica(node_id("a"), Settings(partitions=1), [{}], frozenset({0}))
-    put = Mint([KEY], [0], [b"v"], [None], [bytes(16)], [0], b"")
+    put = Mint([KEY], [0], [b"v"], [CONCURRENT], [bytes(16)], [0], b"")
     assert node.on_mint("to", put, 1_000) == [Reply("to", NOT_READY)]
     assert not node.dots.last[0] and not node.maps[0]
     node.on_incarnation(incarnation(1))
@@ -67,13 +68,13 @@ def test_node_refuses_writes_until_it_has_a_unique_id_for_its_current_run() -> N
 def test_node_reuses_no_version_id_after_dropping_a_key_and_receiving_an_older_copy() -> None:
     """The node hands off a:1 and a:2 and gets only a:1 back. It must not mint a:2 again."""
     dots = allocator_of_a()
-    first = mint(None, dots.next_dot(KEY, None), None, body(b"v1")).state
-    second = mint(first, dots.next_dot(KEY, first), None, body(b"v2")).state
+    first = mint(None, dots.next_dot(KEY, None), CONCURRENT, body(b"v1")).state
+    second = mint(first, dots.next_dot(KEY, first), read_of(first), body(b"v2")).state
     dots.forget(KEY)
     dots.watch(KEY, None, first)
     assert dots.next_dot(KEY, first) == dot("a", 1, key_epoch=2)
-    third = mint(first, dot("a", 1, key_epoch=2), None, body(b"v3"))
-    dots.on_minted(KEY, dot("a", 1, key_epoch=2), third.state, with_context=False)
+    third = mint(first, dot("a", 1, key_epoch=2), read_of(first), body(b"v3"))
+    dots.on_minted(KEY, dot("a", 1, key_epoch=2), third.state)
     assert dot("a", 1, key_epoch=2) in shown(merge(second, third.state))
     assert dots.next_dot(KEY, third.state) == dot("a", 2, key_epoch=2)
 
@@ -83,10 +84,10 @@ def test_node_takes_a_fresh_vector_clock_id_if_a_put_context_shows_that_its_id_i
 ):
     """The node holds the key in key epoch 1, but a reader's context has a dot of key epoch 2."""
     dots = allocator_of_a()
-    held = mint(None, dots.next_dot(KEY, None), None, body(b"v1")).state
+    held = mint(None, dots.next_dot(KEY, None), CONCURRENT, body(b"v1")).state
     context = seen(A1, dot("a", 1, key_epoch=2))
     after = mint(held, A2, context, body(b"v2"))
-    dots.on_minted(KEY, A2, after.state, with_context=True)
+    dots.on_minted(KEY, A2, after.state)
     assert dots.next_dot(KEY, after.state).counter == 1
 
 
@@ -94,7 +95,7 @@ def test_node_keeps_incrementing_the_same_vector_clock_entry_after_merging_a_rem
     None
 ):
     dots = allocator_of_a()
-    held = mint(None, dots.next_dot(KEY, None), None, body(b"v1")).state
+    held = mint(None, dots.next_dot(KEY, None), CONCURRENT, body(b"v1")).state
     merged = merge(held, state(version(dot("b", 1), b"w")))
     dots.watch(KEY, held, merged)
     assert dots.next_dot(KEY, merged) == A2

@@ -17,7 +17,7 @@ from dynamo_ray.core.replica.forest import (
 from dynamo_ray.core.replica.merkle import BUCKETS, MerkleTree, bucket_of, root_of
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
-from tests.core.histories import dot, incarnation, node_id, state, version
+from tests.core.histories import dot, incarnation, node_id, read_of, state, version
 from tests.core.replica.test_merkle import from_scratch, root
 
 STATE, LATER = state(version(dot("a", 1), b"v")), state(version(dot("a", 2), b"w"))
@@ -32,7 +32,9 @@ def replica(**held: bytes) -> Replica:
 
 
 def mint(at: Replica, key: bytes, put_id: bytes = b"p" * 16) -> list[Any]:
-    return at.on_mint("to", Mint([key], [0], [b"v"], [None], [put_id], [0]), 1)
+    return at.on_mint(
+        "to", Mint([key], [0], [b"v"], [read_of(at.maps[0].get(key))], [put_id], [0]), 1
+    )
 
 
 def test_merkle_tree_is_updated_after_merge_and_write() -> None:

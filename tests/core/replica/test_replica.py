@@ -19,7 +19,17 @@ from dynamo_ray.core.versions.expiry import absolute_ttl
 from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.core.versions.mint import CONCURRENT
 from dynamo_ray.core.versions.version import clock_of, decode, digest
-from tests.core.histories import dot, incarnation, node_id, seen, shown, state, version
+from tests.core.histories import (
+    dot,
+    incarnation,
+    node_id,
+    read_of,
+    seen,
+    shown,
+    state,
+    ticket,
+    version,
+)
 from tests.core.replica.replicas import (
     FOREIGN,
     NOW,
@@ -117,11 +127,11 @@ def test_node_without_a_writer_id_accepts_replicated_writes_but_refuses_new_puts
 def test_invalid_context_in_a_batch_fails_alone() -> None:
     node = replica()
     keys, ids = [b"x", b"y", b"z"], [bytes([i]) * 16 for i in range(3)]
-    batch = Mint(keys, [OWNED] * 3, [b"v"] * 3, [None, b"no clock", None], ids, [0] * 3)
+    batch = Mint(keys, [OWNED] * 3, [b"v"] * 3, [CONCURRENT, b"no clock", CONCURRENT], ids, [0] * 3)
     persist, reply = node.on_mint("co", batch, NOW)
     assert persist.keys == [b"x", b"z"]
     assert minted([reply]).codes == [Code.OK, Code.INVALID_CONTEXT, Code.OK]
-    assert reply.message.states[1] is None and reply.message.contexts[1] is None
+    assert reply.message.states[1] is None and reply.message.clocks[1] is None
     assert b"y" not in node.maps[OWNED]
 
 
@@ -154,13 +164,14 @@ def test_siblings_added_by_one_message_are_persisted_together(monkeypatch) -> No
     node, other = replica(), replica(B)
     put(node, b"k", b"0", CONCURRENT, b"0")
     ids = [bytes([i]) * 16 for i in range(1, 6)]
-    contexts = [CONCURRENT, CONCURRENT, None, CONCURRENT, CONCURRENT]
+    contexts = [CONCURRENT] * 5
+    contexts[2] = seen(dot("a", 1), dot("a", 2), dot("a", 3))
     batch = Mint([b"k"] * 5, [OWNED] * 5, [bytes(16_000)] * 5, contexts, ids, [0] * 5)
     persist, reply = node.on_mint("co", batch, NOW)
     assert [len(shown(state)) for state in reply.message.states] == [1] * 5
     assert [len(shown(state)) for state in persist.states] == [3, 3]
     assert persist.keys == [b"k", b"k"] and persist.states[1] == node.maps[OWNED][b"k"]
-    assert all(reply.message.contexts)
+    assert all(reply.message.clocks)
     persist, _ = other.on_merge("co", Merge(batch.keys, batch.partitions, reply.message.states))
     assert other.maps == node.maps and len(persist.keys) == 2
     assert all(other.puts.get(put_id) == node.puts.get(put_id) for put_id in ids)
@@ -209,8 +220,8 @@ def test_delete_stores_a_tombstone_and_put_with_a_ttl_stores_an_expiry_time() ->
 
 def test_key_that_occurs_twice_in_a_batch_is_written_twice() -> None:
     node = replica()
-    ids = [b"1" * 16, b"2" * 16]
-    batch = Mint([b"k", b"k"], [OWNED] * 2, [b"v", b"w"], [None] * 2, ids, [0] * 2)
+    ids = [b"1" * 16 + ticket(1), b"2" * 16 + ticket(2)]
+    batch = Mint([b"k", b"k"], [OWNED] * 2, [b"v", b"w"], [CONCURRENT] * 2, ids, [0] * 2)
     persist, _ = node.on_mint("co", batch, NOW)
     assert shown(node.maps[OWNED][b"k"]) == {dot("a", 2): b"w"}
     assert persist.states[-1] == node.maps[OWNED][b"k"]
@@ -224,7 +235,7 @@ def test_key_that_occurs_twice_in_a_batch_is_written_twice() -> None:
 def test_failed_log_append_rolls_back_its_writes_and_their_version_ids_are_never_reused() -> None:
     node = replica()
     first = put(node, b"k", b"v1", put_id=b"1")
-    node.on_mint("co", mint(b"k", b"v2", put_id=b"2"), NOW)
+    node.on_mint("co", mint(b"k", b"v2", clock_of(first), b"2"), NOW)
     node.on_mint("co", mint(b"k", b"v3", put_id=b"3"), NOW)
     node.on_mint("co", mint(b"new", b"v", put_id=b"4"), NOW)
     assert node.on_append_failed(1) == [Renew()]
@@ -290,12 +301,9 @@ def test_put_retried_at_a_node_that_got_it_by_replication_creates_no_second_vers
 def test_owner_tells_its_time_if_a_lifetime_began_over_a_second_ago(later_ms, told_ms) -> None:
     held, other = put(replica(A), b"k", b"v", ttl_ms=5000), replica(B)
     copy, retry = merge_of(b"k", held), mint(b"k", b"v", ttl_ms=5000)
-    for handle, asking, plain in (
-        (other.on_merge, replace(copy, overwrites=[False]), copy),
-        (other.on_mint, replace(retry, overwrites=True), retry),
-    ):
-        assert handle("co", asking, NOW + later_ms)[-1].message.now_ms == told_ms
-        assert not handle("co", plain, NOW + later_ms)[-1].message.now_ms, "as for release 0.7"
+    for handle, message in (other.on_merge, replace(copy, has_ttl=True)), (other.on_mint, retry):
+        assert handle("co", message, NOW + later_ms)[-1].message.now_ms == told_ms
+    assert not other.on_merge("co", copy, NOW + later_ms)[-1].message.now_ms, "it is a repair"
 
 
 def test_retry_of_a_put_that_was_since_overwritten_changes_nothing() -> None:
@@ -497,7 +505,7 @@ class Three:
 
     def put(self, name: str, which: int, hint_for: str) -> None:
         node, before = self.nodes[name], self.nodes[name].maps[OWNED].get(b"k")
-        context = self.contexts[which % len(self.contexts)]
+        context = self.contexts[which % len(self.contexts)] or read_of(before)
         hint = node_id(hint_for) if hint_for not in ("", name) and name == "c" else b""
         put_id = b"%d" % len(self.minted)
         effects = node.on_mint("co", mint(b"k", put_id, context, put_id, hint), NOW)

@@ -22,7 +22,9 @@ from dynamo_ray.core.messages.repair import (
     Offered,
     TransferCommitted,
 )
+from dynamo_ray.core.versions.mint import CONCURRENT
 from dynamo_ray.core.versions.version import siblings
+from tests.core.histories import ticket
 from tests.core.transfers import CLIENT, MEMBERS, World
 
 NODES = tuple(member.node for member in MEMBERS)
@@ -48,7 +50,8 @@ class Moving:
         world, partition = self.world, self.rng.randrange(self.partitions)
         self.writes += 1
         key, value = b"%d" % self.rng.randrange(KEYS), b"%08d" % self.writes
-        put = Mint([key], [partition], [value], [None], [value * 2], [0], b"")
+        put_id = value * 2 + ticket(self.writes)
+        put = Mint([key], [partition], [value], [CONCURRENT], [put_id], [0], b"")
         for node in world.owners(partition):
             epoch = world.placements[node].ring.epoch_of(partition)
             world.answers.clear()

@@ -38,7 +38,7 @@ from dynamo_ray.core.transfer.source import (
     SILENCE_MS,
 )
 from dynamo_ray.core.transfer.target import SESSION_MS
-from tests.core.histories import incarnation
+from tests.core.histories import incarnation, read_of
 from tests.core.transfers import (
     ALONE,
     MEMBERS,
@@ -271,7 +271,8 @@ def test_transfer_is_not_throttled_if_writes_arrive_faster_than_keys_are_sent(
         for _ in range(30):
             written += 1
             key, put_id = names[written % len(names)], written.to_bytes(16, "big")
-            at.ask(A, Mint([key], [0], [b"%d" % written], [None], [put_id], [0], b""))
+            context = read_of(at.nodes[A].replica.maps[0].get(key))
+            at.ask(A, Mint([key], [0], [b"%d" % written], [context], [put_id], [0], b""))
         at.tick()
         assert at.now_ms < 60_000
     assert at.steps.count("CommitTransfer") == COMMITS_OF_A_TRANSFER, (

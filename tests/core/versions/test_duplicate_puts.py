@@ -13,6 +13,7 @@ from dynamo_ray.core.messages.ranges import has_value
 from dynamo_ray.core.versions.clock import Dot
 from dynamo_ray.core.versions.duplicate_puts import (
     MAX_IDLE_MARKS,
+    Seen,
     has_marks,
     mark_of,
     marked_puts,
@@ -49,6 +50,12 @@ def version(at: Dot, payload: bytes, put_id: bytes = b""):
 OLD, SAME = version(dot("a", 1), b"old", STORED), version(dot("b", 1), b"old", STORED)
 FIRST = state(OLD)
 SECOND = with_mark(state(SAME), MARK)
+
+
+def stored_mark(put_id: bytes) -> Dot:
+    """Return the marker of a put without a context, as releases before 0.12 wrote it."""
+    writer, time_ms = mark_of(PUT, put_id)
+    return Dot(writer.removesuffix(Seen.WITH_CONTEXT.ending) + Seen.WITHOUT_CONTEXT.ending, time_ms)
 
 
 def replaced_by(seen: bytes, value: bytes | None = b"new") -> bytes:
@@ -111,6 +118,17 @@ def test_merge_keeps_a_value_even_if_a_retry_makes_two_puts_appear_to_supersede_
     assert read(left) == read(merge(again, between)) == {dot("b", 1): b"old"}
     beside = state(version(dot("c", 1), b"beside"))
     assert set(read(merge(left, beside)).values()) == {b"old", b"beside"}, "the value stays visible"
+
+
+def test_stored_puts_that_have_each_replaced_a_version_of_the_other_both_stay_visible() -> None:
+    sides = []
+    for node, kept in ("a", b"one"), ("b", b"two"):
+        side = state(version(dot(node, 2), kept), also_seen=[dot(node, 1)])
+        for put_id in b"one", b"two":
+            side = with_mark(side, stored_mark(put_id.ljust(16, b".")))
+        sides.append(side)
+    sides[0] = merge(sides[0], state(version(dot("c", 1), b"beside")))
+    assert set(read(merge(*sides)).values()) == {b"one", b"two", b"beside"}
 
 
 def test_distinct_concurrent_puts_stay_siblings() -> None:
@@ -240,13 +258,13 @@ def test_causal_context_stays_bounded_over_successive_puts_at_a_fallback_replica
 
 
 def test_late_duplicate_of_a_put_is_kept_if_discarding_it_would_also_lose_a_newer_write() -> None:
-    """Hiding the second mint would leave neither its value nor the one that it overwrote."""
+    """Hiding this stored put would leave neither its value nor the one that it overwrote."""
     node = replica(A)
     successor = replaced_by(FIRST)
     for one in (FIRST, successor, state(version(dot("d", 1), b"beside"))):
         node.on_merge("co", merge_of(b"k", one))
     node.on_persisted(node.queue.last)
-    late = with_mark(state(SAME, also_seen=[dot("a", 1), dot("c", 1)]), MARK)
+    late = with_mark(state(SAME, also_seen=[dot("a", 1), dot("c", 1)]), stored_mark(STORED))
     node.on_merge("co", merge_of(b"k", late))
     assert set(read(node.maps[OWNED][b"k"]).values()) == {b"old", b"beside"}
 
@@ -281,3 +299,29 @@ def test_context_returned_by_a_retried_put_also_supersedes_the_version_from_its_
 ):
     assert Minted([SECOND], []).clocks == [clock_of(SECOND)]
     assert read(merge(FIRST, replaced_by(SECOND))) == {dot("c", 1): b"new"}
+
+
+def overwritten_twice():
+    """Return two owners, the first with a hidden duplicate, and two successors' contexts."""
+    nodes, contexts = (replica(b"d" * 8), replica(b"e" * 8)), []
+    nodes[0].on_merge("co", merge_of(b"k", FIRST))
+    for number, value in enumerate((b"phone", b"laptop")):
+        successor = mint(None, dot("c", 1, number + 1), clock_of(SECOND), body(value))
+        contexts.append(successor.context)
+        for node in nodes:
+            node.on_merge("co", merge_of(b"k", successor.delta))
+    return nodes, contexts
+
+
+def test_hidden_duplicate_stays_hidden_if_two_copies_each_have_a_newer_write():
+    for order in (1, -1):
+        nodes, contexts = overwritten_twice()
+        writes = zip(nodes[::order], (b"phone 2", b"laptop 2"), contexts, strict=True)
+        copies = [put(node, b"k", value, context) for node, value, context in writes]
+        assert sorted(read(merge(*copies)).values()) == [b"laptop 2", b"phone 2"]
+
+
+def test_later_put_drops_a_hidden_duplicate():
+    (node, _), contexts = overwritten_twice()
+    assert len(decode(node.maps[OWNED][b"k"]).versions) == 3
+    assert len(decode(put(node, b"k", b"newer", merge(*contexts))).versions) == 1

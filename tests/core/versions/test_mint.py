@@ -9,9 +9,9 @@ from dynamo_ray.core.versions.mint import (
     CONCURRENT,
     _mint_by_merge,
     mint,
-    operation_id,
     own_dot,
     retry_context,
+    stored_put_id,
 )
 from dynamo_ray.core.versions.version import (
     Kind,
@@ -40,7 +40,7 @@ A1, A2, A3 = dot("a", 1), dot("a", 2), dot("a", 3)
 B1, C1 = dot("b", 1), dot("c", 1)
 
 
-def put(held: bytes | None, at: Dot, context: bytes | None, value: bytes) -> bytes:
+def put(held: bytes | None, at: Dot, context: bytes, value: bytes) -> bytes:
     return mint(held, at, context, body(value)).state
 
 
@@ -48,14 +48,14 @@ def put(held: bytes | None, at: Dot, context: bytes | None, value: bytes) -> byt
 
 
 def test_put_with_the_current_context_replaces_the_held_version() -> None:
-    a0 = put(None, A1, None, b"v1")
+    a0 = put(None, A1, CONCURRENT, b"v1")
     a1 = put(a0, A2, clock_of(a0), b"v2")
     assert a1 == state(version(A2, b"v2"), also_seen=[A1])
     assert put(a1, B1, clock_of(a1), b"v3") == state(version(B1, b"v3"), also_seen=[A1, A2])
 
 
 def test_put_with_an_older_context_keeps_later_versions() -> None:
-    a0 = put(None, A1, None, b"v1")
+    a0 = put(None, A1, CONCURRENT, b"v1")
     a1 = put(a0, A2, clock_of(a0), b"v2")
     at_b = put(a1, B1, clock_of(a0), b"v4")
     assert at_b == state(version(A2, b"v2"), version(B1, b"v4"), also_seen=[A1])
@@ -64,7 +64,7 @@ def test_put_with_an_older_context_keeps_later_versions() -> None:
 
 
 def test_put_with_a_context_replaces_only_versions_that_were_read() -> None:
-    first = put(None, A1, None, b"v1")
+    first = put(None, A1, CONCURRENT, b"v1")
     peters = clock_of(first)
     both = put(first, A2, CONCURRENT, b"v2")
     assert shown(both) == {A1: b"v1", A2: b"v2"}
@@ -76,7 +76,7 @@ def test_put_with_a_context_replaces_only_versions_that_were_read() -> None:
 def test_version_history_matches_figure_3_of_the_dynamo_paper() -> None:
     """Sx writes D1 and D2. Sy and Sz concurrently write D3 and D4. Sx reconciles both as D5."""
     sx1, sx2, sx3, sy1, sz1 = dot("x", 1), dot("x", 2), dot("x", 3), dot("y", 1), dot("z", 1)
-    d1 = put(None, sx1, None, b"D1")
+    d1 = put(None, sx1, CONCURRENT, b"D1")
     d2 = put(d1, sx2, clock_of(d1), b"D2")
     assert clock_of(d2) == seen(sx1, sx2)
     d3, d4 = put(d2, sy1, clock_of(d2), b"D3"), put(d2, sz1, clock_of(d2), b"D4")
@@ -93,7 +93,7 @@ def test_version_history_matches_figure_3_of_the_dynamo_paper() -> None:
 
 def test_clocks_are_ordered_correctly_in_a_branching_history() -> None:
     """Three puts branch from one base version. One branch is extended and merged with another."""
-    base = put(None, dot("r", 1), None, b"A")
+    base = put(None, dot("r", 1), CONCURRENT, b"A")
     b, b2, b3 = (put(base, dot(n, 1), clock_of(base), n.encode()) for n in "abz")
     c = put(b, dot("c", 1), clock_of(b), b"C")
     d = put(merge(c, b2), dot("d", 1), clock_of(merge(c, b2)), b"D")
@@ -108,9 +108,9 @@ def test_clocks_are_ordered_correctly_in_a_branching_history() -> None:
 # The three modes of a put (rule put-modes), and the returned context (rule minimal-contexts).
 
 
-def test_put_without_a_context_replaces_all_versions_that_the_applying_node_holds() -> None:
+def test_put_with_the_clock_of_a_state_replaces_all_its_versions() -> None:
     held = state(version(B1, b"x"), version(C1, b"y"))
-    minted = mint(held, A1, None, body(b"new"))
+    minted = mint(held, A1, clock_of(held), body(b"new"))
     assert minted.state == state(version(A1, b"new"), also_seen=[B1, C1])
     assert minted.context == clock_of(minted.state)
 
@@ -153,7 +153,9 @@ def test_siblings_stay_bounded_if_puts_with_and_without_a_causal_context_alterna
         at = own_dot(held, writer("a")[:22])
         assert at is not None
         step = mint(held, Dot(at.writer, at.counter + 1), mine, body(b"rmw%d" % i))
-        blind = mint(step.state, Dot(at.writer, at.counter + 2), None, body(b"blind%d" % i))
+        blind = mint(
+            step.state, Dot(at.writer, at.counter + 2), clock_of(step.state), body(b"blind%d" % i)
+        )
         held, mine = blind.state, step.context
         assert siblings(held) == 1
         held = mint(held, Dot(at.writer, at.counter + 3), mine, body(b"old%d" % i)).state
@@ -174,36 +176,25 @@ def test_two_writers_with_own_contexts_leave_at_most_two_siblings() -> None:
 # Retries (rule known-outcomes).
 
 
-def test_operation_id_depends_on_every_field_of_the_put() -> None:
-    one = operation_id(b"i" * 16, Kind.VALUE, b"v", None, 0)
+def test_stored_id_of_a_put_without_a_ticket_depends_on_every_field() -> None:
+    one = stored_put_id(b"i" * 16, b"v", CONCURRENT, 0)
     others = [
-        operation_id(b"j" * 16, Kind.VALUE, b"v", None, 0),
-        operation_id(b"i" * 16, Kind.VALUE, b"w", None, 0),
-        operation_id(b"i" * 16, Kind.TOMBSTONE, b"", None, 0),
-        operation_id(b"i" * 16, Kind.VALUE, b"v", CONCURRENT, 0),
-        operation_id(b"i" * 16, Kind.VALUE, b"v", None, 1),
-        operation_id(b"i" * 16, Kind.VALUE, b"", b"v", 0),
-        operation_id(b"i" * 16, Kind.VALUE, b"v", b"", 0),
+        stored_put_id(b"j" * 16, b"v", CONCURRENT, 0),
+        stored_put_id(b"i" * 16, b"w", CONCURRENT, 0),
+        stored_put_id(b"i" * 16, None, CONCURRENT, 0),
+        stored_put_id(b"i" * 16, b"", CONCURRENT, 0),
+        stored_put_id(b"i" * 16, b"v", seen(A1), 0),
+        stored_put_id(b"i" * 16, b"v", CONCURRENT, 1),
+        stored_put_id(b"i" * 16, b"", CONCURRENT + b"v", 0),
     ]
-    assert one == operation_id(b"i" * 16, Kind.VALUE, b"v", None, 0)
+    assert one == stored_put_id(b"i" * 16, b"v", CONCURRENT, 0)
     assert len({one, *others}) == 8 and len(one) == 16
 
 
-def test_context_returned_to_a_retry_covers_no_unseen_versions() -> None:
-    first = mint(state(version(B1, b"x")), A1, None, body(b"v"))
-    assert retry_context(first.state, A1, None) == first.context
-    joined = mint(first.state, C1, CONCURRENT, body(b"beside")).state
-    assert retry_context(joined, A1, None) == seen(A1)
-    assert retry_context(None, A1, None) == seen(A1)
-    assert retry_context(joined, A1, seen(B1)) == seen(B1, A1)
-
-
-@pytest.mark.parametrize("successor", [A1, C1], ids=["lower dot", "higher dot"])
-def test_context_returned_to_a_retry_does_not_cover_the_write_that_replaced_the_put(
-    successor: Dot,
-) -> None:
-    held = state(version(successor, b"later"), also_seen=[B1])
-    assert retry_context(held, B1, None) == seen(B1)
+def test_context_returned_to_a_retry_is_that_of_the_first_attempt() -> None:
+    held = state(version(B1, b"x"), version(C1, b"beside"))
+    for context in CONCURRENT, seen(B1):
+        assert retry_context(A1, context) == mint(held, A1, context, body(b"v")).context
 
 
 def test_lookup_of_a_nodes_latest_write_in_a_vector_clock_ranks_epoch_above_counter() -> None:
@@ -240,7 +231,7 @@ def test_optimized_put_creates_the_same_version_as_a_put_by_full_merge(history: 
 def test_clock_after_a_put_joins_old_clock_put_context_and_new_version(history: History) -> None:
     for held, at, context, content in history.mints:
         before = decode(held).clock if held is not None else Clock()
-        used = before if context is None else decode_clock(context)
+        used = decode_clock(context)
         if held is not None and context == CONCURRENT and content.kind == Kind.TOMBSTONE:
             for one in decode(held).versions:
                 used = used.with_dot(one.dot) if one.kind == Kind.TOMBSTONE else used
