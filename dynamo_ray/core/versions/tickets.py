@@ -66,7 +66,8 @@ def with_rivals(held: bytes, context: bytes, ticket: bytes) -> bytes | None:
     rivals = [one for one in unseen if one.put_id.startswith(ticket[:ISSUER_BYTES])]
     if any(one.put_id > ticket for one in rivals):
         # If the issuer has given the key away between the reads, the put may have more to replace.
-        return None if state.clock.includes(without_marks(seen)) else context
+        is_done = len(unseen) == len(state.versions) and state.clock.includes(without_marks(seen))
+        return None if is_done else context
     if rivals and len(rivals) == len(unseen):
         # An owner that has missed a rival may still hold what that one has replaced.
         return encode_clock(join(seen, state.clock))

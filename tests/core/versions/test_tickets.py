@@ -124,6 +124,7 @@ def test_answer_may_lack_only_marks_and_the_later_dots_of_a_node_that_has_lost_n
         ([rival(A1, 4, "b"), rival(B1, 6, "b")], CONCURRENT, CONCURRENT),
         ([rival(A1, 4), version(B1, b"had a context")], seen(C1), seen(A1, C1)),
         ([rival(A1, 6)], seen(C1), seen(C1)),
+        ([rival(A1, 6), version(C1, b"read, but still there")], seen(C1), seen(C1)),
         ([rival(A1, 6)], with_mark(CONCURRENT, MARK), None),
     ],
 )
