@@ -110,7 +110,9 @@ def play(seed: int, clock: Clock, with_fast_path: bool, plain: float, faults: fl
         if rng.random() < faults / 2:
             node = rng.choice(NODES)
             (cluster.connect if node in cluster.suspected else cluster.lose)(node)
-        returned = [getattr(done, "contexts", ()) for _, done in cluster.answers[-3:]]
+        # The order of simultaneous answers is arbitrary.
+        latest = sorted(cluster.answers, key=lambda one: (one[0] % 100, one[0]))[-3:]
+        returned = [getattr(done, "contexts", ()) for _, done in latest]
         contexts = [one for column in returned for one in column if one]
     cluster.drain(together=plain == 1)
     return cluster
@@ -138,9 +140,10 @@ def test_coordinator_gives_same_results_with_and_without_fast_path(
 
 def put_of_new_keys(rng: random.Random) -> ClientPut:
     count = rng.choice((1, 1, 1, 1, 2, 2, 12, 65))
-    keys = [rng.randbytes(16) for _ in range(count)]
+    keys, its_ticket = [rng.randbytes(16) for _ in range(count)], rng.choice((ticket(1), b""))
     options = RequestOptions(rng.choice((1, 2)), rng.random() < 0.3)
-    return ClientPut(keys, keys, [b""] * count, keys, [0] * count, options)
+    ids = [key + its_ticket for key in keys]
+    return ClientPut(keys, keys, [b""] * count, ids, [0] * count, options)
 
 
 @pytest.mark.extended

@@ -99,7 +99,7 @@ def random_mint(rng: random.Random, held: bytes | None) -> Mint:
         return Mint(KEYS, PARTITIONS, [b"new"], [CONCURRENT], [rng.choice(PUT_IDS)], [0])
     value = rng.choice((None, b"", b"new", bytes(3000)))
     ttl_ms = rng.choice((0, 0, 1, 5000, absolute_ttl(WALL_MS + 9), MAX_ENCODED_TTL))
-    put_id = rng.randbytes(16) + rng.choice((b"", random_ticket(rng)))
+    put_id = rng.randbytes(16) + rng.choice((b"", random_ticket(rng), ticket(1)))
     return Mint(KEYS, PARTITIONS, [value], [rng.choice(contexts)], [put_id], [ttl_ms])
 
 
@@ -123,7 +123,7 @@ def state_of(vector: dict[bytes, int], put_id: bytes = STORED_IDS[0]) -> bytes:
 
 @pytest.mark.extended
 def test_any_write_gives_same_bytes_with_and_without_fast_path() -> None:
-    rng, taken, nodes = random.Random(1), Counter[str](), both()
+    rng, taken, nodes, overtaken = random.Random(1), Counter[str](), both(), 0
     for _ in range(6000):
         held = random_state(rng, State()) if rng.random() < 0.95 else None
         remembered = {rng.choice(STORED_IDS): rng.choice(WRITERS) + (1).to_bytes(8, "big")}
@@ -141,7 +141,7 @@ def test_any_write_gives_same_bytes_with_and_without_fast_path() -> None:
             message = replace(message, has_ttl=True)
         before = nodes[1].taken
         reply = ask_both(nodes, message)
-        taken["overtaken"] += isinstance(message, Mint) and reply[3] == [CONCURRENT]
+        overtaken += isinstance(message, Mint) and reply[3] == [CONCURRENT]
         assert nodes[0].replica._corrections.waiting == nodes[1].replica._corrections.waiting
         if nodes[1].taken > before:
             after = nodes[1].maps[PARTITIONS[0]][KEYS[0]]
@@ -150,7 +150,7 @@ def test_any_write_gives_same_bytes_with_and_without_fast_path() -> None:
             taken["siblings"] += siblings(after) > 1
             taken["gaps"] += bool(decode(after).clock.beyond)
             taken["deltas"] += any(is_delta(record[2][0]) for record in nodes[1].log)
-    assert min(taken.values()) > 100, taken
+    assert min(taken.values()) > 100 and overtaken > 30, taken
 
 
 def test_batch_put_stays_on_the_fast_path_despite_outdated_contexts_and_siblings() -> None:

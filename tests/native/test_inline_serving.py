@@ -21,8 +21,10 @@ from dynamo_ray.core.messages.encoding import from_fields, to_fields
 from dynamo_ray.core.messages.messages import Code, Fetch, Fetched, Mint, Minted, Refused
 from dynamo_ray.core.node.fast_path import FastPathHooks
 from dynamo_ray.core.replica.forest import MerkleForest
+from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Limits, Settings
 from dynamo_ray.core.versions.mint import CONCURRENT
+from dynamo_ray.core.versions.tickets import tickets_from
 from dynamo_ray.core.versions.version import decode
 from dynamo_ray.native import has_poller
 from dynamo_ray.server.coordinator.late_requests import LateRequests
@@ -150,6 +152,20 @@ def test_requests_served_in_c_are_counted_logged_and_recovered(tmp_path, monkeyp
             await cluster.start_all()
             assert {name: states_of(node) for name, node in cluster.nodes.items()} == held
             assert not any(node.storage.recovery["notes"] for node in cluster.nodes.values())
+
+    run(scenario())
+
+
+def test_tickets_keep_growing_while_c_and_python_take_turns(tmp_path, monkeypatch):
+    async def scenario():
+        async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
+            peer, tickets = await Peer.of(cluster), []
+            fetch = Fetch([b"first"], [partition_of(b"first", 4)], only_clocks=True)
+            with counting(monkeypatch, Replica, "on_fetch") as in_python:
+                for _ in range(50):
+                    tickets.append((await peer.ask(fetch)).ticket)
+                    tickets.append(peer.node.node.replica.dots.next_tickets(1))
+            assert tickets == tickets_from(tickets[0], 100) and len(in_python) < 25
 
     run(scenario())
 

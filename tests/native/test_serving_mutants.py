@@ -110,7 +110,7 @@ CAUGHT_BY: dict[str, list[Mutant]] = {
         (TO_NODES, "Py_MIN(`coord->exact_margin_s`", "0"),
         (TO_NODES, "put_uint(out, kinds[`group->rows[i]`])", "i"),
         (TO_NODES, "append_bytes(out, row_at(group, `i`)->context)", "0"),
-        (TO_NODES, "row_at(group, `i`)->put_id", "0"),
+        (TO_NODES, "row_at(group, `i`)->put_id.ptr", "0"),
         (TO_NODES, "put_uint(out, row_at(group, `i`)->ttl_ms)", "0"),
         (TO_NODES, "`false`); /* no other copy", "true"),
     ],

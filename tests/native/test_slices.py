@@ -23,7 +23,7 @@ pytestmark = [
     pytest.mark.skipif(not has_poller(), reason="needs epoll and C code"),
 ]
 SINGLE = Settings(n=1, r=1, w=1, partitions=4)
-BATCHES, KEYS = 6, 250
+BATCHES, KEYS = 6, 200  # together they fit into one read of the socket
 SMALL = Fetch([b"k"], [partition_of(b"k", 4)])
 
 
