@@ -618,6 +618,8 @@ class Coordinator(BaseCoordinator[Operation, NodeCall]):
     def _on_overdue(self, operation: Operation, sent: NodeCall) -> None:
         if not operation.is_obsolete(sent.send):
             self.hedging.hedged_writes += isinstance(sent.send.message, Mint)
+            if isinstance(operation.state_machine, ClockRead):  # which now drops its calls
+                self.hedging.on_read_overdue(sent.node, self._now)
             self._on_silent(operation, [sent])
 
     def _on_answer(self, operation: Operation, sent: NodeCall, result: CallResult) -> None:

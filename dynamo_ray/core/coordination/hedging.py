@@ -160,6 +160,12 @@ class Hedging:
         writes = self._writes.items() if late_s else ()
         return [call for call, sent in writes if sent.wait_s(now) > late_s.get(sent.node, inf)]
 
+    def on_read_overdue(self, node: bytes, now: float) -> None:
+        """Keep an overdue node slow until the copies of the put that follows can be overdue too."""
+        lateness = self.lateness
+        if node in lateness.slow:
+            lateness.on_late(node, now + lateness.late_s(node) + lateness.overdue_s)
+
     def _avoid_congested(self, now: float) -> None:
         # Writes that cannot be hedged would time out behind a link that is slow but not silent.
         for node in self.lateness.congested():
