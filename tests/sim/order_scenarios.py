@@ -1,7 +1,8 @@
 """The programs whose orders order_search.py tries.
 
 Up to three callers use one key, or a batch of two. The first program begins alone. The others
-begin together: when a node answers one of its mints, or when it has ended.
+begin together: when it sends a put whose clock it has read, when a node answers one of its mints,
+or when it has ended.
 """
 
 import asyncio
@@ -16,7 +17,8 @@ from dynamo_ray.sim.checkers.history import UNRECORDED
 from dynamo_ray.sim.workloads.recorded_calls import RecordedCalls
 
 SHORT_S, HOUR_S = 0.05, 3600.0
-ANY_TIME, AT_ONCE, NEVER = "at any mint, or afterwards", "at the first mint", "afterwards"
+ANY_TIME, NEVER = "at any of these times", "afterwards"
+AFTER_READ, AT_ONCE = "after the read of the clock", "at the first mint"
 
 
 class Shared:
@@ -130,6 +132,14 @@ def get_then_put(r=None, **options):
     return program
 
 
+def in_turn(*programs):
+    async def program(caller):
+        for one in programs:
+            await one(caller)
+
+    return program
+
+
 async def get_soon(caller):
     await asyncio.sleep(0.0005)  # until the others' puts are minted
     await caller.get()
@@ -173,6 +183,16 @@ SCENARIOS = {
     "stale owner, delete, put": Scenario(stale, (put(is_delete=True), put())),
     "put, put, add": Scenario(a_value, (put(), put(), put(context=CONCURRENT))),
     "put, replace twice": Scenario(a_value, (put(), get_then_put(), get_then_put())),
+    "race of three": Scenario(a_value, (put(), put(), put()), overlap=AFTER_READ),
+    "race, delete": Scenario(
+        a_value, (put(), in_turn(put(), get_then_put(is_delete=True))), overlap=AFTER_READ
+    ),
+    "stale owner, race": Scenario(stale, (put(), put(), put(is_delete=True)), overlap=AFTER_READ),
+    "put, add": Scenario(a_value, (put(), put(context=CONCURRENT))),
+    "long time-out, delete": Scenario(
+        a_value, (put_with_context(timeout_s=600), get_then_put(is_delete=True)), overlap=NEVER
+    ),
+    "update, delete": Scenario(a_value, (Caller.update, get_then_put(is_delete=True))),
     "short time-out, add": Scenario(
         nothing,
         (put(timeout_s=SHORT_S), put(context=CONCURRENT)),

@@ -8,13 +8,21 @@ scenario's keys is a point at which the search may take a step, just as the mess
     kill    a member is killed, and what it had sent but not delivered is lost
     end     an earlier fault ends: the link resumes, the member wakes or starts again
 
+A setup `with_stops` has further steps, which stop a whole machine:
+
+    freeze  the receiver of a write stops with all its clocks, and that link stalls
+    pause   the first caller stops after a mint, and loses its connections
+    sleep   the same, but its monotonic clock stops too
+
 Any of them may hit the first caller's messages. The other callers' requests to nodes only stall,
 which decides what each node sees; their own resends are tried where their program comes first.
 
-The *bound* is the number of such steps in one case. Two more choices are free: the mint at which
-the other callers begin, and the order in which the remaining faults end once all calls have
-returned. Timers need no step. They fire while a fault delays a message, and an `end` at each later
-message puts that message between any two of their effects.
+The *bound* is the number of such steps in one case. Two more choices are free: the message at which
+the other callers begin, and the order in which the remaining faults end once the running callers
+have returned. In a setup that `waits`, those faults first outlast every put id and tombstone.
+
+Timers need no step. They fire while a fault delays a message, and an `end` at each later message
+puts that message between any two of their effects.
 
 The process forks at each choice, so a case repeats nothing, and the members' memory of latencies
 is the same in all. The checkers in sim/black_box/ judge each case by what its callers saw.
@@ -34,6 +42,7 @@ from typing import NamedTuple
 from unittest.mock import patch
 
 from dynamo_ray.core.messages.messages import (
+    ClientClocks,
     ClientGet,
     ClientPut,
     Fetch,
@@ -53,13 +62,17 @@ from dynamo_ray.sim.plan import Plan, with_shipped_settings
 from dynamo_ray.sim.run import Run
 from dynamo_ray.sim.virtual import network
 from dynamo_ray.sim.workloads.clients import Worker
-from tests.sim.order_scenarios import AT_ONCE, NEVER, Caller, Shared
+from tests.sim.order_scenarios import AFTER_READ, ANY_TIME, AT_ONCE, Caller, Shared
 
 LINKS = network.LinkQuality(delay_us=100, tail_us=0, kept_by_cut=1.0, split_share=0.0)
 DRAIN_S = 0.003  # for the messages that a fault has held, and for what they cause
 CALL_S_MAX = SETTLE_S_MAX = 60.0
+# With these times, put ids and tombstones are gone after LIFETIMES_S.
+SHORT_TIMES = dict(timeout_ms=1000, timeout_max_s=1.0, linger_s=0.5)
+LIFETIMES_S = 22.0
+FIRST_REMOVAL_S = 100.0  # a cluster that has just started removes no tombstone
 TO_NODES = {one.KIND for one in (Mint, Merge, Fetch)}
-REQUESTS = {ClientPut.KIND, ClientGet.KIND, *TO_NODES}
+REQUESTS = {ClientPut.KIND, ClientGet.KIND, ClientClocks.KIND, *TO_NODES}
 REPLIES = {one.KIND for one in (PutDone, GetDone, Minted, Merged, Fetched, Refused)}
 # Whom a message's fault may hit besides its link: 0 is its sender, and 1 its receiver.
 HANGS = {Mint.KIND: (0, 1)}
@@ -67,20 +80,31 @@ KILLS = {Mint.KIND: (0, 1), Minted.KIND: (0, 1), Merge.KIND: (0,)}
 
 
 class Setup(NamedTuple):
-    """The cluster of a search. With `is_embedded`, each caller coordinates its own requests."""
+    """The cluster of a search.
+
+    is_embedded  each caller coordinates its own requests
+    forgets      the nodes remember no put whose version is gone, as if they were very busy
+    with_stops   whole machines may stop
+    waits        the last faults outlast every lifetime
+    """
 
     nodes: int = 3
     is_native: bool = True
     is_embedded: bool = False
+    forgets: bool = False
+    with_stops: bool = False
+    waits: bool = False
 
     def __str__(self):
         coordination = "client" if self.is_embedded else "pool"
-        return f"{self.nodes}-nodes-{'c' if self.is_native else 'python'}-{coordination}"
+        more = "-forgets" * self.forgets + "-stops" * self.with_stops + "-waits" * self.waits
+        return f"{self.nodes}-nodes-{'c' if self.is_native else 'python'}-{coordination}{more}"
 
     def plan(self):
         plan = Plan(coordinators=3, keys=0, clients=0, link_quality=LINKS, append_us=0, sync_us=0)
         plan = replace(plan, native=self.is_native, inline_serving=self.is_native)
-        return replace(with_shipped_settings(plan), nodes=self.nodes)
+        plan = replace(with_shipped_settings(plan), nodes=self.nodes)
+        return replace(plan, **SHORT_TIMES) if self.waits else plan
 
 
 class Findings(NamedTuple):
@@ -170,10 +194,12 @@ class Case:
         self.scenario, self.setup, self.choices = scenario, setup, choices
         self.run, self.world, self.cluster = run, run.world, run.cluster
         self.faults, self.waiting, self.asked, self.due = {}, [], set(), []
-        self.tasks, self.notes = [], []
+        self.tasks, self.notes = {}, []
 
     def prepare(self):
         self.run.begin()
+        self.cluster.limits.remembers_puts = not self.setup.forgets
+        self.world.run(FIRST_REMOVAL_S * self.setup.waits)
         self.shared = Shared(self.cluster, self.scenario.keys)
         self.callers = [self._connect(number) for number in range(3)]
         for caller in self.callers * 8:  # the members learn how long answers usually take
@@ -219,7 +245,10 @@ class Case:
         self._await_calls()
         self._begin(self.waiting)
         self._await_calls()
+        if self.setup.waits and self.faults:
+            self.world.run(LIFETIMES_S)
         self._end_faults()
+        self._await_calls()
         self.cluster.on_message = None
         self._read_finally()
         self.cluster.periods.look()
@@ -231,12 +260,15 @@ class Case:
 
     def _begin(self, programs):
         for caller, program in programs:
-            self.tasks.append(self.world.start(caller.process, program(caller)))
+            self.tasks[caller] = self.world.start(caller.process, program(caller))
         self.waiting = [one for one in self.waiting if one not in programs]
 
     def _await_calls(self):
-        assert self.world.run(CALL_S_MAX, lambda: all(task.done() for task in self.tasks))
-        for task in self.tasks:
+        def have_returned():
+            return all(task.done() or x.process.is_paused for x, task in self.tasks.items())
+
+        assert self.world.run(CALL_S_MAX, have_returned)
+        for task in filter(asyncio.Task.done, self.tasks.values()):
             task.result()
 
     # ---- choices
@@ -244,14 +276,19 @@ class Case:
     def _on_message(self, sender, receiver, frame):
         if not self._is_about_keys(sender, receiver, frame):
             return
-        if frame.kind == Minted.KIND and self.waiting and self.scenario.overlap != NEVER:
-            if self.scenario.overlap == AT_ONCE or self.choices.take(
+        if self.setup.forgets:
+            self._after_callback(self._forget_puts)
+        moment = AT_ONCE if frame.kind == Minted.KIND else None
+        if frame.kind in (ClientPut.KIND, Mint.KIND) and self._note_read(sender):
+            moment = AFTER_READ
+        if moment and self.waiting and self.scenario.overlap in (moment, ANY_TIME):
+            if self.scenario.overlap == moment or self.choices.take(
                 {"begin": lambda: None}, costs=0
             ):
                 self.world.next(self._begin, self.waiting)
                 self.waiting = []
         what, ends = type(frame.message).__name__, (sender, receiver)
-        if frame.kind == ClientPut.KIND and sender in self.first_callers:
+        if frame.kind in (ClientPut.KIND, ClientClocks.KIND) and sender in self.first_callers:
             self.first_callers.add(receiver)
         is_first = not self.first_callers.isdisjoint(ends)
         options = {}
@@ -266,7 +303,26 @@ class Case:
                 for name in self._running([ends[at] for at in table.get(frame.kind, ())]):
                     options[f"{kind.__name__[1:]} {name} at {what}"] = partial(kind, name)
             options |= self._kills() if frame.kind == ClientPut.KIND else {}
+            options |= self._stops(*ends, frame) if is_first and self.setup.with_stops else {}
         self.choices.take(options)
+
+    def _note_read(self, sender):
+        """Tell the checkers that the sender's puts have read. Return whether one just has."""
+        now, puts = self.cluster.now_us, self.shared.recorded.calls.puts
+        own = (one for one in puts if one.client == sender and one.context is None)
+        sent = [one for one in own if now < min(one.read_by, one.ended)]
+        for put in sent:
+            put.read_by = now
+        return bool(sent)
+
+    def _stops(self, sender, receiver, frame):
+        """Return the steps that stop a machine."""
+        caller = self.callers[0]
+        if frame.kind in (ClientPut.KIND, Mint.KIND) and self._running([receiver]):
+            return {f"freeze {receiver}": partial(self._freeze, sender, receiver)}
+        if frame.kind != Minted.KIND or caller.process.is_paused or self.tasks[caller].done():
+            return {}
+        return {f"{how} {caller.name}": partial(self._stop, how) for how in ("pause", "sleep")}
 
     def _is_about_keys(self, sender, receiver, frame):
         if frame.kind in REPLIES:
@@ -317,7 +373,32 @@ class Case:
             host.stop()
 
         self.faults.pop(f"hang {name}", None)
+        self.faults.pop(f"freeze {name}", None)
         self._inject(f"kill {name}", host.start_again, kill)
+
+    def _freeze(self, sender, receiver):
+        host = self.cluster.members[receiver]
+        self._inject(f"freeze {receiver}", host.wake, partial(host.suspend, is_frozen=True))
+        if (sender, receiver) not in self.cluster.network.cut_links:
+            self._stall(sender, receiver)  # so that the write may be read before or after others
+
+    def _stop(self, how):
+        caller, wake = self.callers[0], []
+
+        def stop():
+            self.cluster.network.reset(caller.name)
+            if how == "sleep":
+                wake.append(self.world.sleep(caller.name))
+            else:
+                caller.process.pause()
+                wake.append(caller.process.resume)
+
+        self._inject(f"{how} {caller.name}", lambda: wake.pop()(), stop)
+
+    def _forget_puts(self):
+        for node in self.cluster.nodes:
+            if node.server is not None and (ids := node.replica.puts.all()):
+                node.call_inside(node.replica.puts.forget, [*ids.items()])
 
     def _inject(self, name, end, *actions):
         self.cluster.periods.look()

@@ -6,7 +6,6 @@ import pytest
 
 from dynamo_ray import UnavailableError
 from dynamo_ray.core.anti_entropy.schedule import RepairSchedule
-from dynamo_ray.core.client import call as client_call
 from dynamo_ray.core.coordination.coordinator import Coordinator
 from dynamo_ray.core.node import unlogged
 from dynamo_ray.server.node import housekeeping
@@ -191,7 +190,6 @@ def test_hints_beyond_w_leave_clients_all_their_memory(monkeypatch):
 
 
 def test_node_that_has_missed_writes_mints_last_until_it_has_caught_up(monkeypatch):
-    second_puts = calls_to(monkeypatch, client_call, "second_put")
     with started(partitions=1) as run:
         app, first = App(run), owners_and_others(run)[0][0]
         first.stop()
@@ -200,8 +198,8 @@ def test_node_that_has_missed_writes_mints_last_until_it_has_caught_up(monkeypat
             patch.setattr(RepairSchedule, "next", lambda schedule: None)
             first.start()
             run.world.run(4)
-            app.put_many(rows(100, b"new"), w=3)
-            assert not second_puts
+            written = app.put_many(rows(100, b"new"), w=3)
+            assert not any(first.server.me in one.context for one in written.values())
         run.world.run(2)
         assert first.server.me in app.put("k", b"v").context
 

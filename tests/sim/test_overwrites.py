@@ -1,7 +1,7 @@
 """Simulations of puts and deletes without a context, whose first owner lacks an older value.
 
 The expected results are the guide's: such a write replaces every value that was acknowledged before
-it began, and nothing that was written after it returned.
+it began, and nothing that was written after it had read the key's clock.
 """
 
 import asyncio
@@ -12,15 +12,11 @@ import pytest
 
 from dynamo_ray.core.anti_entropy.rebuild import Rebuild
 from dynamo_ray.core.anti_entropy.schedule import RepairSchedule
-from dynamo_ray.core.client import call as client_call
 from dynamo_ray.core.coordination.coordinator import Coordinator
 from dynamo_ray.core.coordination.hedging import Hedging
-from dynamo_ray.core.coordination.open_mints import OpenMints
-from dynamo_ray.core.messages.encoding import to_fields
-from dynamo_ray.core.messages.messages import ClientPut, Mint
-from dynamo_ray.core.messages.options import RequestOptions
+from dynamo_ray.core.messages.messages import ClientPut, GetDone, Mint
 from dynamo_ray.core.replica.replica import Replica
-from dynamo_ray.errors import OperationTimeoutError
+from dynamo_ray.errors import UnavailableError
 from dynamo_ray.sim.faults.nemesis import inject
 from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.plan import Plan
@@ -114,11 +110,15 @@ def hold(host, receiver):
     return lambda: receiver.call_inside(link.resume_reading)
 
 
-@pytest.fixture
-def second_puts(monkeypatch):
-    made, usual = [], client_call.second_put
-    monkeypatch.setattr(client_call, "second_put", lambda *args: made.append(args) or usual(*args))
-    return made
+def when_sent(run, message, action, *args):
+    """Run `action` just after the next message of this type has left, before it arrives."""
+
+    def on_message(sender, receiver, frame):
+        if frame.kind == message.KIND:
+            run.cluster.on_message = None
+            run.world.next(action, *args)
+
+    run.cluster.on_message = on_message
 
 
 @PATHS
@@ -144,7 +144,7 @@ def test_writes_replace_values_that_their_first_owner_has_missed(native, is_embe
         assert program.values(KEYS[1], r=3) == (b"newer",)
 
 
-def test_values_that_are_too_large_to_report_are_replaced_too():
+def test_values_that_exceed_a_batch_are_replaced_too():
     with started() as (run, owners):
         program, size = Program(run, "program"), run.cluster.config.settings.limits.value_bytes
         keys = KEYS[: 2 + run.cluster.config.settings.limits.batch_bytes // size]
@@ -159,10 +159,11 @@ def test_delete_replaces_a_hedged_put_that_has_not_reached_the_first_owner(nativ
     with started(native) as (run, owners):
         first, second = run.cluster.coordinators
         login, logout = Program(run, "login", first), Program(run, "logout", second)
-        release = hold(first, owners[0])
+        releases = []
+        when_sent(run, Mint, lambda: releases.append(hold(first, owners[0])))
         login.put("k", b"logged in")
         logout.delete("k")
-        release()
+        releases[0]()
         run.world.run(3)
         assert logout.values(r=3) == ()
 
@@ -181,58 +182,76 @@ def test_owner_that_lost_its_disk_does_not_complete_the_quorum(native, monkeypat
         program.delete("k")
         assert program.values(r=2) == ()
         owners[1].stop()
-        program.put("sloppy", b"new", strict=False)
-        with pytest.raises(OperationTimeoutError, match="older value may remain") as raised:
+        assert program.put("sloppy", b"new", strict=False).degraded
+        mints = len(run.cluster.mints.seen)
+        with pytest.raises(UnavailableError):
             program.delete("strict")
-        assert raised.value.maybe_applied
+        run.world.run(3)
+        assert len(run.cluster.mints.seen) == mints
 
 
 @PATHS
 @pytest.mark.parametrize("later", ["without a context", "with a context", "beside it"])
 @pytest.mark.parametrize("late_message", ["request", "copies"])
 def test_delayed_attempt_replaces_nothing_that_was_written_after_the_call(
-    native, later, late_message, second_puts
+    native, later, late_message
 ):
     with started(native) as (run, owners):
         stalled, other = run.cluster.coordinators
         program = Program(run, "program", stalled)
         with down(run, owners[0], program):
             program.put("k", b"old")
-        if late_message == "request":
-            stalled.process.pause()
-        else:
-            releases = [hold(stalled, owner) for owner in owners[1:]]
-            run.world.after(0.002, None, stalled.process.pause)
-        for ends in (program.name, other.name), (other.name, program.name):
-            run.cluster.network.heal(*ends)
+        releases = []
+
+        def stall():
+            for ends in (program.name, other.name), (other.name, program.name):
+                run.cluster.network.heal(*ends)
+            if late_message == "request":
+                stalled.process.pause()
+            else:
+                releases.extend(hold(stalled, owner) for owner in owners[1:])
+                run.world.after(0.002, None, stalled.process.pause)
+
+        when_sent(run, ClientPut, stall)
         program.put("k", b"first")
         contexts = {"with a context": program.get("k").context, "beside it": b""}
         program.put("k", b"later", contexts.get(later))
         stalled.process.resume()
-        for release in releases if late_message == "copies" else ():
+        for release in releases:
             release()
         run.world.run(3)
-        assert len(second_puts) == 1
         expected = {b"first", b"later"} if later == "beside it" else {b"later"}
         assert set(program.values(r=3)) == expected
 
 
 @PATHS
-@pytest.mark.parametrize("holds_answers", [True, False])
-def test_mint_on_a_broken_connection_does_not_follow_the_answer(native, holds_answers, monkeypatch):
-    if not holds_answers:
-        monkeypatch.setattr(OpenMints, "on_sent", lambda *_: None)
+def test_mint_on_a_broken_connection_replaces_no_later_put(native):
     with started(native, coordinators=1) as (run, owners):
-        program, (coordinator,) = Program(run, "program"), run.cluster.coordinators
-        release = hold(coordinator, owners[0])
+        program, (coordinator,), releases = Program(run, "program"), run.cluster.coordinators, []
+        when_sent(run, Mint, lambda: releases.append(hold(coordinator, owners[0])))
         put = program.start("put", "k", b"first")
-        run.world.run(0.001)
+        run.world.run(0.002)
         coordinator.call_inside(coordinator.server.peers[owners[0].id].connection.close)
         program.result(put)
-        run.world.after(0.001, None, release)  # the node still has the mint in its socket
+        Program(run, "other", is_embedded=True).put("k", b"later", w=3)
+        releases[0]()  # the node still has the mint in its socket
         run.world.run(1)
-        verdicts = run.cluster.mints.verdicts(run.cluster.limits)
-        assert all(one.ok for one in verdicts) == holds_answers
+        assert program.values(r=3) == (b"later",)
+
+
+@PATHS
+@pytest.mark.parametrize("is_delete", [False, True])
+def test_write_keeps_a_value_with_a_context_that_it_has_not_read(native, is_delete):
+    with started(native, coordinators=1) as (run, _):
+        program, other = Program(run, "program"), Program(run, "other")
+        old = program.put("k", b"old").context
+        when_sent(run, GetDone, program.worker.process.pause)
+        task = program.start("delete", "k") if is_delete else program.start("put", "k", b"plain")
+        run.world.run(0.002)
+        other.put("k", b"update", old)
+        program.worker.process.resume()
+        assert not program.result(task).degraded
+        assert set(program.values(r=3)) == ({b"update"} if is_delete else {b"update", b"plain"})
 
 
 @PATHS
@@ -249,7 +268,7 @@ def test_concurrent_puts_at_different_owners_do_not_replace_each_other_to_nothin
 
 
 @PATHS
-def test_healthy_puts_need_no_second_put_even_for_a_contended_key(native, second_puts, monkeypatch):
+def test_healthy_puts_stay_on_the_fast_path_even_for_a_contended_key(native, monkeypatch):
     with started(native, link_quality=replace(PLAN.link_quality, split_share=0)) as (run, _):
         programs = [Program(run, f"p{number}") for number in range(4)]
         in_python = []
@@ -261,23 +280,7 @@ def test_healthy_puts_need_no_second_put_even_for_a_contended_key(native, second
             for task in tasks:
                 programs[0].result(task)
         assert len(programs[0].values(r=3)) == 1
-    assert not second_puts and not (native and in_python)
-
-
-def test_write_whose_second_put_fails_has_an_unknown_outcome(monkeypatch):
-    with started(coordinators=1) as (run, owners):
-        program, usual = Program(run, "program"), client_call.second_put
-        with down(run, owners[0], program):
-            program.put("k", b"old")
-
-        def cut_off(*args):
-            cut(run, program, run.cluster.coordinators[0])
-            return usual(*args)
-
-        monkeypatch.setattr(client_call, "second_put", cut_off)
-        with pytest.raises(OperationTimeoutError, match="older value") as raised:
-            program.put("k", b"new")
-        assert raised.value.maybe_applied
+    assert not (native and in_python)
 
 
 def test_delayed_hedge_brings_nothing_back_at_an_owner_that_has_only_the_overwrite():
@@ -292,9 +295,13 @@ def test_delayed_hedge_brings_nothing_back_at_an_owner_that_has_only_the_overwri
         channels.coordinators.use([channels.named()[first.name]], [channels.named()[second.name]])
         channels.update = lambda: None
         program.warm_up()
-        first.process.pause()
-        run.world.after(0.012, None, second.process.pause)  # between the ping and the hedge
-        run.world.after(0.03, None, first.process.resume)
+
+        def stall():
+            first.process.pause()
+            run.world.after(0.012, None, second.process.pause)  # between the ping and the hedge
+            run.world.after(0.03, None, first.process.resume)
+
+        when_sent(run, ClientPut, stall)
         written = program.put("k", b"first", w=1, timeout_s=9)
         other.put("k", b"later", written.context, w=3)
         second.process.resume()
@@ -302,60 +309,29 @@ def test_delayed_hedge_brings_nothing_back_at_an_owner_that_has_only_the_overwri
         assert other.values(r=3) == (b"later",)
 
 
-def test_cancelled_put_is_not_made_again():
-    with started() as (run, owners):
+def test_put_that_is_cancelled_during_its_read_is_not_made():
+    with started() as (run, _):
         program = Program(run, "program")
-        with down(run, owners[0], program):
-            program.put("k", b"old")
+        program.put("k", b"old")
         task = program.start("put", "k", b"cancelled")
         run.world.after(0.0002, program.worker.process, task.cancel)
         run.world.run(1)
-        assert set(program.values(r=3)) == {b"old", b"cancelled"}
-
-
-def test_caller_does_not_wait_for_the_second_put_of_another_in_its_batch(monkeypatch):
-    with started(coordinators=1) as (run, owners):
-        program, usual = Program(run, "program"), client_call.second_put
-        with down(run, owners[0], program):
-            program.put("k", b"old")
-
-        def cut_off(*args):
-            cut(run, program, run.cluster.coordinators[0])
-            return usual(*args)
-
-        monkeypatch.setattr(client_call, "second_put", cut_off)
-        tasks = {key: program.start("put", key, b"new") for key in ("a", "b", "k", "c")}
-        run.world.run(0.1)
-        assert [key for key, task in tasks.items() if not task.done()] == ["k"]
-        with pytest.raises(OperationTimeoutError):
-            program.result(tasks["k"])
-
-
-def test_resend_may_spare_because_its_client_makes_a_second_put():
-    with started(coordinators=1) as (run, _):
-        Program(run, "program").put("k", b"old")
-        host, mints = run.cluster.coordinators[0], []
-        caller = next(x for x in host.server.listener.connections if x.role == "client")
-        host.server.to = lambda *_: lambda answer: None
-        run.cluster.on_message = lambda *sent: mints.append(sent[2].message)
-        put = ClientPut(
-            [b"user:k"], [b"v"], [None], [bytes(16)], [0], RequestOptions(0, False, True)
-        )
-        fields = [int(1000 * host.process.uptime_s()) + 500, *to_fields(put)]
-        host.call_inside(host.server.on_message, caller, 1, ClientPut.KIND, fields)
-        run.world.run(0.01)
-    assert [one.may_spare for one in mints if isinstance(one, Mint)] == [True]
+        assert program.values(r=3) == (b"old",)
 
 
 def resend_delete(run, program, lost):
     """Delete "k" while a member goes away with the first attempt. Return the result."""
-    if lost in run.cluster.coordinators:
+
+    def go_away():
         lost.process.pause()
         for other in run.cluster.coordinators:
             run.cluster.network.heal(program.name, other.name)
             run.cluster.network.heal(other.name, program.name)
+
+    if lost in run.cluster.coordinators:
+        when_sent(run, ClientPut, go_away)
     else:
-        hold(run.cluster.coordinators[0], lost)
+        when_sent(run, Mint, hold, run.cluster.coordinators[0], lost)
     return program.delete("k", strict=False)
 
 
@@ -375,24 +351,8 @@ def test_resent_delete_replaces_a_value_that_an_owner_has_copied_before_the_call
         assert program.values() == ()
 
 
-def test_only_a_resend_says_when_its_call_began():
-    with started() as (run, _):
-        first, second = run.cluster.coordinators
-        program, sent = Program(run, "program", first), []
-        run.cluster.on_message = lambda _, to, frame: (
-            to == second.name and sent.append(frame.message)
-        )
-        resend_delete(run, program, first)
-        program.put("k", b"new")
-    options = [one.options for one in sent if isinstance(one, ClientPut)]
-    assert [(one.again, one.mint_by_ms > 0, one.began_ms > 0) for one in options] == [
-        (True, True, True),
-        (False, True, False),
-    ]
-
-
 @pytest.mark.parametrize("is_resent", [False, True])
-def test_largest_value_stays_readable_after_a_second_put(is_resent, monkeypatch):
+def test_largest_value_stays_readable_after_an_overwrite(is_resent, monkeypatch):
     size, usual = 100_000, Plan.settings
 
     def settings(plan):
@@ -411,7 +371,7 @@ def test_largest_value_stays_readable_after_a_second_put(is_resent, monkeypatch)
         program = Program(run, "program", run.cluster.coordinators[0])
         if is_resent:
             program.put("k", bytes(size), program.get("k").context)
-            hold(run.cluster.coordinators[0], owners[0])
+            when_sent(run, Mint, hold, run.cluster.coordinators[0], owners[0])
         else:
             with down(run, owners[0], program):
                 program.put("k", bytes(size))

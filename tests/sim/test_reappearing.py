@@ -10,8 +10,9 @@ from dynamo_ray.core.versions.clock import WRITER_BYTES, Dot
 from dynamo_ray.core.versions.duplicate_puts import mark_of, with_mark
 from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.core.versions.mint import CONCURRENT, VersionBody, mint
+from dynamo_ray.core.versions.tickets import ticket_of, with_rivals
 from dynamo_ray.core.versions.version import Kind, clock_of
-from dynamo_ray.sim.checkers.history import OK, History, Read, RunConfig, Write
+from dynamo_ray.sim.checkers.history import OK, ClockRead, History, Read, RunConfig, Write
 from dynamo_ray.sim.checkers.ordinary_keys import SPREAD_US, Oracle, nothing_reappears
 
 KEY = b"key"
@@ -24,12 +25,17 @@ class Nodes:
         self.history = History(RunConfig(keep_us=10 * SPREAD_US))
         self.states: dict[str, bytes] = {}
 
-    def mint(
-        self, node: str, counter: int, put: bytes, context: bytes | None, is_logged: bool = True
-    ) -> None:
-        self.history.add_write(Write(put[0], "c", KEY, put, context, put, 0, 2, False, 0, 0, OK))
+    def mint(self, node, counter, put, context, is_logged=True, ticket=0) -> None:
+        """Mint a put. One with a `ticket` from node a has read `context`, and was given none."""
+        write = Write(put[0], "c", KEY, put, context, put, 0, 2, False, 0, 0, OK)
         before, dot = self.states.get(node), Dot(node.encode() * WRITER_BYTES, counter)
-        after = mint(before, dot, context, VersionBody(Kind.VALUE, 1, 0, put, put)).state
+        stored, covered = put, context
+        if ticket:
+            stored = ticket_of(b"a", ticket)
+            write.context, write.read = None, ClockRead(0, context, stored)
+            covered = with_rivals(before, context, stored) if before else context
+        self.history.add_write(write)
+        after = mint(before, dot, covered, VersionBody(Kind.VALUE, 1, 0, stored, put)).state
         self.history.on_minted(node, 0, KEY, put, context, before, after)
         if is_logged:
             self.log(node, after)
@@ -90,12 +96,12 @@ def test_checker_fails_if_an_overwritten_put_is_still_visible_when_the_simulatio
 @pytest.mark.parametrize("is_logged", [False, True])
 def test_checker_counts_an_overwrite_only_if_a_node_logged_it(is_logged: bool) -> None:
     nodes = Nodes()
-    nodes.mint("a", 1, PUT, None)
+    nodes.mint("a", 1, PUT, CONCURRENT, ticket=1)
     first = nodes.states["a"]
-    nodes.mint("a", 2, OVERWRITE, None, is_logged)
-    # The retry has no context and b lacks the first put, so it replaces nothing.
-    nodes.mint("b", 1, OVERWRITE, None)
-    nodes.log("b", with_mark(nodes.states["b"], mark_of(OVERWRITE, OVERWRITE)))
+    nodes.mint("a", 2, OVERWRITE, CONCURRENT, is_logged, ticket=2)
+    # The retry has not read its rival, and b lacks that, so it replaces nothing.
+    nodes.mint("b", 1, OVERWRITE, CONCURRENT, ticket=2)
+    nodes.log("b", with_mark(nodes.states["b"], mark_of(OVERWRITE, ticket_of(b"a", 2))))
     nodes.mint("b", 2, OTHER, clock_of(nodes.states["b"]))
     nodes.history.finals[KEY] = {"b": merge(first, nodes.states["b"])}
     assert any(nothing_reappears(Oracle(nodes.history))) == is_logged

@@ -1,4 +1,4 @@
-"""Simulations in which puts without a context suddenly take long, and their windows fail none."""
+"""Simulations in which puts without a context suddenly take long, and none fails."""
 
 import asyncio
 from itertools import count
@@ -12,7 +12,7 @@ pytestmark = pytest.mark.extended
 
 def overload(run):
     for member in run.cluster.members.values():
-        member.process.callback_s = 0.01
+        member.process.callback_s = 0.004
 
 
 def long_links(run):

@@ -70,8 +70,6 @@ class Limits:
     """The times during which nodes that had been replaced still ran."""
     faults: list[Span] = field(default_factory=list)
     """When members or links were faulty in any way, until the cluster had noticed the end."""
-    freezes: list[Span] = field(default_factory=list)
-    """The `faults` in which a member's machine stopped together with its monotonic clock."""
     changes: list[Span] = field(default_factory=list)
     """When slots were moving, so that stand-ins took writes although nothing was faulty."""
     healthy: list[int] = field(default_factory=list)

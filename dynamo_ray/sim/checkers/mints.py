@@ -1,14 +1,14 @@
 """Compares what the nodes have minted with what the clients have told their callers.
 
-Such a mint is a fault even if it replaces nothing, so these checkers find it far sooner than a read
-does. They follow every put of every client, also of the keys that the history leaves out.
+Such a mint is a fault even if it replaces nothing, so this checker finds it far sooner than a read
+does. It follows every put of every client, also of the keys that the history leaves out.
 """
 
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
 
-from dynamo_ray.sim.black_box.calls import FAILED, FOREVER, OK, SECOND, UNKNOWN, Put
+from dynamo_ray.sim.black_box.calls import FAILED, FOREVER, SECOND, UNKNOWN, Put
 from dynamo_ray.sim.black_box.limits import Limits
 from dynamo_ray.sim.black_box.promises import EVIDENCE_MAX
 from dynamo_ray.sim.checkers.ordinary_keys import Verdict
@@ -57,21 +57,11 @@ class Mints:
 
     def verdicts(self, limits: Limits) -> tuple[Verdict, ...]:
         pairs = [(self.puts[mint.put], mint) for mint in self.seen if mint.put in self.puts]
-        return tuple(
-            Verdict(rule.__name__, tuple(islice(rule(pairs, limits), EVIDENCE_MAX)))
-            for rule in (no_late_mints, no_failed_mints)
-        )
+        evidence = tuple(islice(no_failed_mints(pairs), EVIDENCE_MAX))
+        return (Verdict(no_failed_mints.__name__, evidence),)
 
 
-def no_late_mints(pairs: Sequence[tuple[Put, SeenMint]], limits: Limits) -> Iterator[str]:
-    """Check that no write without a context is minted after its call has returned with success."""
-    for put, mint in pairs:
-        is_late = put.outcome == OK and not mint.has_context and mint.at > put.ended
-        if is_late and not limits.may_be_minted_late(put):
-            yield f"{put} succeeded, but {mint}"
-
-
-def no_failed_mints(pairs: Sequence[tuple[Put, SeenMint]], limits: Limits) -> Iterator[str]:
+def no_failed_mints(pairs: Sequence[tuple[Put, SeenMint]]) -> Iterator[str]:
     """Check that no write is minted, at any time, if its error said that nothing was applied."""
     for put, mint in pairs:
         if put.outcome == FAILED and not mint.is_undone:

@@ -7,9 +7,10 @@ from functools import cache
 
 import pytest
 
-from dynamo_ray.core.client import second_puts
+from dynamo_ray.client.transport import reading_first
+from dynamo_ray.core.coordination.clock_read import ClockRead
 from dynamo_ray.core.coordination.put import Put
-from dynamo_ray.core.coordination.requests import GetRequest, PutRequest
+from dynamo_ray.core.coordination.requests import ClocksRequest, GetRequest
 from dynamo_ray.sim.plan import draw_plan
 from dynamo_ray.sim.run import run_seed
 from dynamo_ray.sim.virtual.world import World
@@ -19,35 +20,35 @@ pytestmark = [pytest.mark.extended, pytest.mark.timeout(0)]
 
 # The checker that must notice, the function, its right text, and the text with the bug.
 BUGS = {
-    "default puts leave survivors": (
+    "default puts read one owner": (
         "puts_overwrite",
-        PutRequest._mint,
-        "overwrites = ",
-        "overwrites = message.options.strict and ",
-    ),
-    "resent puts leave survivors": (
-        "puts_overwrite",
-        PutRequest._mint,
-        "overwrites = ",
-        "overwrites = not again and ",
+        ClocksRequest._get,
+        "route, quorum, strict,",
+        "route, quorum if strict else 1, strict,",
     ),
     "default gets wait for one owner": (
         "values_kept",
-        GetRequest.__init__,
-        "Get(fetch, route, r,",
-        "Get(fetch, route, r if message.options.strict or r == 3 else 1,",
+        GetRequest._get,
+        "Get(fetch, route, quorum,",
+        "Get(fetch, route, quorum if self._message.options.strict or quorum == 3 else 1,",
     ),
-    "a second put drops the TTL": (
+    "a put drops its TTL after the read": (
         "values_expire",
-        second_puts.second_put,
-        "contexts=reply.contexts",
-        "contexts=reply.contexts, ttls_ms=[0] * len(first.keys)",
+        reading_first.after_read,
+        "), ttl_ms",
+        "), 0",
     ),
-    "a failed second put says that nothing was applied": (
-        "values_written",
-        second_puts.finished,
-        "set(first.unfinished)",
-        "()",
+    "a degraded read does not degrade its put": (
+        "puts_overwrite",
+        ClockRead._finish,
+        "GetOutcome(clocks, degraded,",
+        "GetOutcome(clocks, False,",
+    ),
+    "no read of clocks while any node is suspected": (
+        "writes_accepted",
+        ClockRead._finish,
+        "if degraded and (self._strict or",
+        "if (degraded or self._route.suspected) and (True or",
     ),
     "no write while any node is suspected": (
         "writes_accepted",
@@ -73,17 +74,17 @@ BUGS = {
         "self._full_stand_ins += (node,)",
         "return self._end(Code.UNKNOWN, 1)",
     ),
-    "large batches leave survivors": (
+    "large batches take the clocks of one owner": (
         "puts_overwrite",
-        PutRequest._mint,
-        "overwrites = ",
-        "overwrites = len(message.keys) <= 64 and ",
+        ClockRead._finish,
+        "and has_seen_all(",
+        "and count > 16 or tickets[row] is None and has_seen_all(",
     ),
-    "deletes leave survivors": (
+    "deletes replace nothing": (
         "puts_overwrite",
-        PutRequest._mint,
-        "overwrites = ",
-        "overwrites = None not in values and ",
+        reading_first.after_read,
+        "value, read[1],",
+        'value, b"" if value is None else read[1],',
     ),
 }
 
