@@ -54,17 +54,19 @@ def test_busiest_key_and_client_are_named(tmp_path, monkeypatch, has_fast_path):
                 lambda _: shop.get("hot"),
                 lambda _: shop.put("hot", b""),
                 lambda _: shop.exact.add("hits"),
-                lambda at: batch.put_many({f"{at}/{one}": b"" for one in range(50)}),
+                lambda at: batch.put_many({f"{at}/{one}": b"" for one in range(125)}),
+                times=80,
             )
             hot, hits = found.keys[:2]
             assert (hot.kind, hot.key, hot.client) == ("ordinary", b"hot", SHOP)
             assert (hits.kind, hits.key, hits.reads_per_s) == ("exact", b"hits", 0)
-            assert hot.reads_per_s + hot.writes_per_s == pytest.approx(400, rel=0.5)
+            assert hot.reads_per_s + hot.writes_per_s == pytest.approx(160, rel=0.5)
             assert [one.client for one in found.clients] == [BATCH, SHOP]
             assert found.clients[0].writes_per_s == pytest.approx(10_000, rel=0.2)
+            assert found.clients[0].reads_per_s == 0, "the read of a put's clock is not counted"
             if has_fast_path and module():
                 served = [one._fast_path.stats()[0][0] for one in cluster.coordinators.values()]
-                assert sum(served) > 180, "sampling keeps the fast path"
+                assert sum(served) > 72, "sampling keeps the fast path"
             assert (await reader.activity(0.1)).keys == []
 
     run(scenario())

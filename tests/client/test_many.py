@@ -13,7 +13,15 @@ from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.results import Found
 from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone
-from dynamo_ray.core.messages.messages import ClientGet, Code, Failure, GetDone, PutDone, Refused
+from dynamo_ray.core.messages.messages import (
+    ClientClocks,
+    ClientGet,
+    Code,
+    Failure,
+    GetDone,
+    PutDone,
+    Refused,
+)
 from dynamo_ray.core.versions.version import EMPTY_CLOCK
 from dynamo_ray.errors import (
     BatchError,
@@ -24,7 +32,7 @@ from dynamo_ray.errors import (
     ValueTooLargeError,
 )
 from dynamo_ray.wire.flush_scheduler import scheduler_for
-from tests.client.scripted import ScriptedSession, run_scenario
+from tests.client.scripted import ScriptedSession, clocks_for, run_scenario
 from tests.client.test_results import longest, state_of
 from tests.support.loopback import rest, run
 
@@ -37,6 +45,9 @@ class Slow(ScriptedSession):
     def ask(
         self, message: Any, timeout_s: float, on_answer: Callable[[Any], None], *_: Any
     ) -> None:
+        if isinstance(message, ClientClocks):
+            on_answer(clocks_for(message))
+            return
         self.asked.append(message)
         asyncio.get_running_loop().call_later(0.01, on_answer, self._answer(message))
 
@@ -160,7 +171,8 @@ def test_put_many_sends_each_batch_before_preparing_the_next() -> None:
     async def scenario() -> None:
         session = Counting(lambda message: PutDone([b""] * len(message.keys)))
         client = AsyncClient(session)  # type: ignore[arg-type]
-        await client.put_many({b"%d" % i: b"" for i in range(1500)})
+        items = {b"%d" % i: b"" for i in range(1500)}
+        await client.put_many(items, contexts=items)
         assert session.left == len(session.sizes) > 2
 
     run_scenario(scenario)
@@ -301,7 +313,7 @@ def test_concurrent_calls_with_similar_timeouts_share_a_request_that_has_the_sho
     async def scenario() -> None:
         client = AsyncClient(Timed(lambda message: PutDone([b"c"] * len(message.keys))))
         timeouts_s = [1.02, 1.25, 1.01, 1.03, 0.9]
-        await asyncio.gather(*(client.put("key", b"", timeout_s=one) for one in timeouts_s))
+        await asyncio.gather(*(client.put("key", b"", b"c", timeout_s=one) for one in timeouts_s))
         assert sorted(sent) == [(1, 0.9), (1, 1.02), (3, 1.01)]
 
     sent = []
@@ -377,7 +389,9 @@ def test_part_that_gets_room_just_before_its_deadline_is_not_reported_as_unsent(
         client = AsyncClient(session := Slow(lambda message: PutDone([b"c"])))
         traffic = client._shared.traffic
         traffic.began(1 << 30, 0)
-        put = asyncio.create_task(client.put_many({"key": b"value"}, timeout_s=1))
+        put = asyncio.create_task(
+            client.put_many({"key": b"value"}, contexts={"key": b"c"}, timeout_s=1)
+        )
         await asyncio.sleep(0.999)
         traffic.ended(1 << 30, traffic.loop.time(), None)
         rest(0.002)

@@ -55,6 +55,7 @@ class DirectCalls:
     opened: Container[bytes]  # the keys that this client uses as shared values
     background: BackgroundLoop
     user: User
+    reading_first: set[object] = field(default_factory=set)  # the calls that make two requests
     _detours: Detours = field(default_factory=Detours)
     _spare: list[_Waiter] = field(default_factory=list)
 
@@ -136,6 +137,16 @@ class DirectCalls:
     def _send(self, row: Row, options: BatchOptions, is_exact: bool = False) -> Any:
         if is_exact or len(row) == 1 or row[2] is not None:
             return self._send_one(row, options, is_exact)
+        if self.background.in_own_thread:  # it could not wait for the loop
+            return None
+        caller = object()
+        try:
+            self.reading_first.add(caller)
+            return self._read_and_write(row, options)
+        finally:
+            self.reading_first.discard(caller)
+
+    def _read_and_write(self, row: Row, options: BatchOptions) -> Any:
         began = runtime.monotonic()
         if (read := self._send_one(read_of(row), options, False)) is None:
             return None

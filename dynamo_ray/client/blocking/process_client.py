@@ -16,6 +16,7 @@ from dynamo_ray.client.lazy_connections import Opener, not_connected_error
 from dynamo_ray.process import forks, runtime
 
 Operation = Callable[[AsyncClient], Coroutine[Any, Any, Any]]
+POLL_S = 0.001
 
 
 class ProcessClient:
@@ -90,10 +91,14 @@ class ProcessClient:
         self.is_closed = True
 
     async def _close(self, wait_s: float) -> None:
+        ends_at = runtime.monotonic() + wait_s
+        # The loop cannot take over a put that its thread has yet to send after the read.
+        while self.direct and self.direct.reading_first and runtime.monotonic() < ends_at:
+            await runtime.sleep(POLL_S)
         self._refuse_calls()
         running = self.background.tasks_of(self)
-        if running and wait_s > 0:
-            await asyncio.wait(running, timeout=wait_s)
+        if running and (left_s := ends_at - runtime.monotonic()) > 0:
+            await asyncio.wait(running, timeout=left_s)
         for task in (*running, self._opening):
             if task is not None:
                 task.cancel()

@@ -78,7 +78,9 @@ class TracedSession(SharedSession):
 
 class _Unbatched(OperationKind):
     # Disables batching, so that each operation gets its own trace.
-    def add(self, row: Row, options: BatchOptions, client: Hashable = None) -> asyncio.Future[Any]:
+    def add(
+        self, row: Row, options: BatchOptions, client: Hashable = None, has_begun: bool = False
+    ) -> asyncio.Future[Any]:
         self.check(row)
         loop = self._traffic.loop
         future: asyncio.Future[Any] = loop.create_future()
@@ -148,6 +150,10 @@ class _TracedRequest(Request):
         answers = [one for one in self.attempts if one.answered_ms is not None]
         if answers and answers[-1] is self.attempts[-1]:
             took_ms = answers[-1].answered_ms or took_ms  # excludes the delay caused by tracing
+        if isinstance(message, ClientClocks) and answers and not self._error(reply, needed):
+            last = answers[-1]  # such a read ends with its answer, as it repairs nothing
+            steps = [replace(x, said="unneeded") if x.said == "silent" else x for x in last.steps]
+            self.attempts[self.attempts.index(last)] = replace(last, steps=tuple(steps))
         return Trace(
             operation_of(message),
             tuple(message.keys),

@@ -10,6 +10,7 @@ from itertools import count, pairwise
 from statistics import median
 from typing import Any, Protocol
 
+from dynamo_ray.client.results import CONCURRENT
 from dynamo_ray.client.tracing.traces import Trace
 from dynamo_ray.client.transport.channels import call_channel
 from dynamo_ray.client.transport.session import Session
@@ -190,6 +191,7 @@ class _Probes:
         # the first to the last one, and the time until the coordinator forwarded the read.
         self._timings: deque[tuple[float, float, float]] = deque(maxlen=20)
         self._turn = count()
+        self._contexts = dict.fromkeys(self.keys, CONCURRENT)
 
     async def run(self, for_s: float) -> None:
         ends_at = asyncio.get_running_loop().time() + for_s
@@ -207,11 +209,16 @@ class _Probes:
         traces: list[Trace] = []
         traced = self._client.with_options(trace=traces.append)
         turn, now = next(self._turn), asyncio.get_running_loop().time()
-        put = asyncio.ensure_future(_error_of(traced.put(key, b"%d" % turn, ttl_s=TTL_S)))
+        put = asyncio.ensure_future(_error_of(self._put(traced, key, b"%d" % turn)))
         await _sleep_until(now + self._delay_ms(turn) / 1000)
         problems = [await _error_of(traced.get(key)), await put]
         self.problem = next(filter(None, problems), self.problem)
         self._take({trace.operation: trace for trace in traces})
+
+    async def _put(self, client: Any, key: str, value: bytes) -> None:
+        # Without a context, the put would begin with a read, and the get could not be timed.
+        written = await client.put(key, value, self._contexts.pop(key, None), ttl_s=TTL_S)
+        self._contexts[key] = written.context
 
     def _delay_ms(self, turn: int) -> float:
         # Time the test get so that it overlaps the replication of the preceding put.

@@ -35,6 +35,7 @@ class Step:
       "unreached" (the message was not delivered) or "silent" (no reply before the trace ended).
       A linearizable fetch can also end as "unneeded" (a majority had replied) or "deferred" (the
       node could not answer directly, and left the read to a Paxos proposer).
+      The fetch of a clock can be "unneeded" too.
     - `why`: the reason for a failure.
     - `hint_for`: if the node stored a hinted write, the owner for which it keeps the copy.
     - `stands_in`: True if the node answered a read in place of an owner.

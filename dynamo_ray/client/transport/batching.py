@@ -32,6 +32,10 @@ class BatchOptions(NamedTuple):
     request: RequestOptions = NO_OPTIONS
     is_update: bool = False  # the write is resent after a time-out
 
+    @property
+    def risked_at(self) -> float:
+        return math.inf
+
     def again(self) -> BatchOptions:
         return self._replace(request=self.request._replace(again=True))
 
@@ -48,6 +52,12 @@ class BatchOptions(NamedTuple):
             request = RequestOptions(quorum, strict)
         timeout_s = self.timeout_s if timeout_s is None else timeout_of(timeout_s)
         return tuple.__new__(BatchOptions, (timeout_s, request, self.is_update))  # a call less
+
+
+class RepeatOptions(BatchOptions):
+    """The options of a write that repeats one which was sent at the loop's time `risked_at`."""
+
+    risked_at = math.inf  # no field, because the C code expects three
 
 
 class BatchSender(Protocol):

@@ -32,6 +32,7 @@ from dynamo_ray.client.transport.reading_first import (
     after_read,
     after_reads,
     left_of,
+    no_time_left,
     read_of,
     result_after,
 )
@@ -103,14 +104,17 @@ class OperationKind(ABC):
 
     # ---- single-key operations
 
-    def add(self, row: Row, options: BatchOptions, client: Hashable = None) -> asyncio.Future[Any]:
+    def add(
+        self, row: Row, options: BatchOptions, client: Hashable = None, has_begun: bool = False
+    ) -> asyncio.Future[Any]:
         """Queue one operation for batching, and return a future for its result.
 
         Each client has its own queue, so a busy client does not delay the others. Raises
-        OverloadedError if the queues are full, and KeyTooLargeError or ValueTooLargeError.
+        KeyTooLargeError or ValueTooLargeError, and OverloadedError if the queues are full, unless
+        the operation is the second step of one that `has_begun`.
         """
         self.check(row)
-        if self._traffic.is_full:
+        if self._traffic.is_full and not has_begun:
             raise self._traffic.full()
         channels = self._traffic.channels
         if channels.is_spread:
@@ -124,7 +128,7 @@ class OperationKind(ABC):
     def _batch(self, options: BatchOptions, client: object) -> Batch:
         """Return the batch queue for this `client` and these `options`, creating it if needed."""
         timeout_s, request, is_update = options
-        key = client, type(timeout_s), request, is_update
+        key = client, type(timeout_s), request, is_update, options.risked_at
         for batch in self._batches.get(key, ()):
             if batch.admits(timeout_s):
                 return batch
@@ -161,7 +165,7 @@ class OperationKind(ABC):
     @property
     def is_used(self) -> bool:
         traffic = self._traffic
-        if traffic.channels.routes_by_key and traffic.is_busy:
+        if traffic.bursts or (traffic.channels.routes_by_key and traffic.is_busy):
             return True
         sender = traffic.single_sender
         return sender is not None and sender.waiting > 0
@@ -203,6 +207,7 @@ class OperationKind(ABC):
         traffic, message = self._traffic, self.message(columns, options)
         terms = options.timeout_s, since, awaits, options.is_update
         call = Call(traffic.channels.coordinators, traffic.timeouts, message, *terms)
+        call.repeats_at = options.risked_at
         return self._driver(traffic, call, weight or self.weight(columns), on_answer)
 
     def hold(self, rows: Rows) -> None:
@@ -374,7 +379,10 @@ class _Part:
 
 
 class ClockOperations(OperationKind):
-    """Reads the contexts of puts whose callers have given none (reading_first.py)."""
+    """Reads the contexts of puts whose callers have given none (reading_first.py).
+
+    A queued read is a tuple (key, None, the put's value), because that value waits as long.
+    """
 
     is_write = False
 
@@ -383,6 +391,9 @@ class ClockOperations(OperationKind):
 
     def results(self, reply: GetDone) -> list[Any]:
         return list(zip(reply.states, reply.macs, reply.flags, strict=True))
+
+    def _size(self, rows: Rows) -> int:
+        return super()._size(rows) + sum([len(row[2] or b"") for row in rows])
 
     def error_of_request(self, refused: Refused) -> DynamoError:
         return error_of_request(refused, False, self._settings.w, self._traffic.retry_after_s)
@@ -406,16 +417,17 @@ class PutOperations(OperationKind):
     async def one(self, row: Row, options: BatchOptions, client: Hashable = None) -> Any:
         """Send a put without a context."""
         self.check(row)
-        began = self.timer.now()
-        read = await self._submit(self.clocks, read_of(row), options, client)
-        options = left_of(options, self.timer.now() - began)
-        return result_after(read, await self._submit(self, after_read(row, read), options, client))
+        began, first = self.timer.now(), read_of(row)
+        read = await (
+            self._submit(first, options) or self.clocks.add((*first, row[1]), options, client)
+        )
+        row, options = after_read(row, read), left_of(options, self.timer.now() - began)
+        result = await (self._submit(row, options) or self.add(row, options, client, True))
+        return result_after(read, result)
 
-    def _submit(
-        self, kind: OperationKind, row: Row, options: BatchOptions, client: Hashable
-    ) -> asyncio.Future[Any]:
+    def _submit(self, row: Row, options: BatchOptions) -> asyncio.Future[Any] | None:
         sender = self.single_requests and self.single_requests.sender
-        return (sender and sender.submit(row, options)) or kind.add(row, options, client)
+        return sender.submit(row, options) if sender else None
 
     async def many(
         self,
@@ -425,10 +437,19 @@ class PutOperations(OperationKind):
         results_of: ResultsOf | None = None,
     ) -> list[Any]:
         keys, contexts = columns[0], columns[2]
-        if None not in contexts:
+        if None not in contexts or self._refused(columns):  # then this is called for the valid rows
             return await super().many(columns, options, since, results_of)
-        since = self._traffic.loop.time() if since is None else since
-        results = await self._read(keys, contexts, options, since)
+        traffic = self._traffic
+        since = traffic.loop.time() if since is None else since
+        held = size_of(columns[1:2]) if traffic.calls >= EXEMPT_CALLS else 0
+        traffic.hold(held)
+        try:
+            results = await self._read(keys, contexts, options, since)
+        finally:
+            traffic.hold(-held)
+        timeout_s = options.timeout_s
+        if traffic.loop.time() >= self.ends_at(traffic.timeouts.since(since, timeout_s), timeout_s):
+            return [no_time_left() if type(one) is tuple else one for one in results]
         rows, reads = list(range(len(keys))), results
         if types_of(results) != {tuple}:  # a put whose read has failed is not sent
             rows = [row for row in rows if type(results[row]) is tuple]

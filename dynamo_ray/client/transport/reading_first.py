@@ -37,8 +37,12 @@ def left_of(options: BatchOptions, took_s: float) -> BatchOptions:
     if type(options.timeout_s) is DefaultTimeout:
         return options
     if took_s >= options.timeout_s:
-        raise OperationTimeoutError(0, 0, False, "the read of the key's clock took all the time")
+        raise no_time_left()
     return options._replace(timeout_s=options.timeout_s - took_s)
+
+
+def no_time_left() -> OperationTimeoutError:
+    return OperationTimeoutError(0, 0, False, "timed out in the read that precedes the write")
 
 
 def result_after(read: Read, result: Any) -> Any:

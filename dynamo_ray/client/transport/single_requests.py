@@ -67,7 +67,7 @@ class SingleRequests:
 
     async def put_in_loop(self, row: Row, options: BatchOptions) -> Any:
         """Send a blocking caller's put, whose thread has lost the socket since the put's read."""
-        return await self._kinds[ClientPut.KIND].add(row, options)
+        return await self._kinds[ClientPut.KIND].add(row, options, has_begun=True)
 
     def lend(self) -> None:
         """Lend idle sockets to the threads of blocking calls, which bypass the event loop."""

@@ -17,7 +17,6 @@ from dynamo_ray.client.blocking.client import Client
 from dynamo_ray.client.results import CONCURRENT, ExactFound
 from dynamo_ray.client.transport import single_requests
 from dynamo_ray.client.transport.session import Session
-from dynamo_ray.core.client import call as client_call
 from dynamo_ray.core.lateness import MAX_LATE_S, Lateness
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.native import has_poller
@@ -94,16 +93,7 @@ def setup(tmp_path):
         yield made
 
 
-def test_most_blocking_calls_bypass_the_event_loop_and_all_appear_in_request_counts(
-    setup, monkeypatch
-):
-    lapses, usual = (
-        [],
-        client_call.after_lapse_s,
-    )  # on a busy machine, a put may lapse and be sent again
-    monkeypatch.setattr(
-        client_call, "after_lapse_s", lambda took_s: lapses.append(1) or usual(took_s)
-    )
+def test_most_blocking_calls_bypass_the_event_loop_and_all_appear_in_request_counts(setup):
     before, waits = setup.requests_counted(), 0
     for number in range(200):
         key, value = b"%d" % (number % 20), b"%d" % number
@@ -112,7 +102,7 @@ def test_most_blocking_calls_bypass_the_event_loop_and_all_appear_in_request_cou
         waits += setup.adopted(lambda key=key, found=found: found.append(setup.client.get(key)))
         assert found[0].value == value
     assert waits < 200
-    assert setup.requests_counted() == before + 400 + len(lapses)
+    assert setup.requests_counted() == before + 600
     wait(lambda: setup.server.in_flight == 0)
     assert all(setup.state(name, b"19") for name in setup.owners(b"19"))
 

@@ -11,6 +11,7 @@ from dataclasses import replace
 
 import pytest
 
+from dynamo_ray.client.blocking import direct
 from dynamo_ray.client.results import ExactFound
 from dynamo_ray.client.transport import single_requests
 from dynamo_ray.core.client.attempts import MAX_PATIENCE_S
@@ -31,6 +32,7 @@ from dynamo_ray.process import runtime
 from dynamo_ray.wire.frames import pack
 from tests.client.blocking.scripted import WRITTEN, Setup, answer_with_key, blocked_loop, wait
 from tests.client.blocking.scripted import setup as setup  # a fixture
+from tests.client.scripted import READ_CONTEXT, TICKET, clocks_for
 from tests.client.transport.scripted import PUT_DONE
 
 pytestmark = [
@@ -365,3 +367,46 @@ def test_closed_client_leaves_no_file_descriptor_open():
         cycle()
     gc.collect()
     assert len(os.listdir("/dev/fd")) < before + 5
+
+
+def test_put_goes_on_in_the_loop_if_its_thread_loses_the_socket_after_the_read(setup, monkeypatch):
+    def lose_socket(*arguments, usual=direct.after_read):
+        setup.inner.background.soon(setup.requests.reclaim)
+        wait(lambda: not setup.has_socket)
+        return usual(*arguments)
+
+    monkeypatch.setattr(direct, "after_read", lose_socket)
+    one = setup.coordinator
+    one.reads.clear()
+    assert setup.client.put("key", b"value").context == b"context"
+    (_,), (put,) = one.reads, one.asked
+    assert (put.contexts, put.put_ids[0][16:]) == ([READ_CONTEXT], TICKET)
+
+
+@pytest.mark.parametrize("wait_s", [10, 0])
+def test_close_waits_for_both_requests_of_a_put_in_another_thread(setup, wait_s):
+    one = setup.coordinator
+    one.reads.clear()
+    one.answer_read = lambda message: None
+    with ThreadPoolExecutor(1) as threads:
+        put = threads.submit(setup.client.put, "key", b"value")
+        wait(lambda: one.reads)
+        if wait_s:
+            threading.Timer(0.05, setup.reply, [clocks_for(one.reads[0])]).start()
+        setup.client.close(wait_s)
+        assert isinstance(put.exception(20), ClosedError) == (not wait_s)
+    assert len(one.asked) == bool(wait_s)
+
+
+def test_put_whose_read_times_out_has_changed_nothing(setup):
+    setup.coordinator.answer_read = lambda message: None
+    with pytest.raises(OperationTimeoutError, match="nothing was changed"):
+        setup.client.put("key", b"value", timeout_s=0.1)
+    assert not setup.coordinator.asked
+
+
+def test_put_is_degraded_if_its_read_was_and_has_the_rest_of_its_timeout(setup):
+    one = setup.coordinator
+    one.answer_read = lambda read: time.sleep(0.3) or replace(clocks_for(read), degraded=True)
+    assert setup.client.put("key", b"value", timeout_s=5).degraded
+    assert one.expires_ms[-1] / 1000 < runtime.monotonic() + 4.8

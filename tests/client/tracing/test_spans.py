@@ -87,11 +87,13 @@ def test_blocking_calls_keep_the_fast_path_and_get_one_span_each(
         with dynamo_ray.connect(**options) as client:
             for _ in range(10):
                 context = client.update("k", lambda _: b"v").context
+                client.put("k", b"v")
                 client.exact.add("n")
                 with pytest.raises(InvalidContextError):
                     client.delete("other", context)
     seen = [(span.name.split()[0], span.attributes.get("error.type")) for span, _ in ended]
-    expected = [("get", None), ("put", None), ("add", None), ("delete", "InvalidContextError")]
+    expected = [(name, None) for name in ("get", "put", "put", "add")]
+    expected += [("delete", "InvalidContextError")]
     assert seen == expected * 10
     assert threading.get_ident() in {thread for _, thread in ended}
 
@@ -105,7 +107,8 @@ def test_trace_has_a_span_for_each_replica_write_and_records_the_type_of_an_erro
             client = (await cluster.connect())._share()
             await client.with_options(trace=as_spans).put("k", b"v")
             put = named(spans)["put loopback"]
-            (attempt,) = [s for s in spans.get_finished_spans() if s.parent == put.context]
+            _, attempt = [s for s in spans.get_finished_spans() if s.parent == put.context]
+            assert all(s.status.is_unset for s in spans.get_finished_spans())
             steps = [s for s in spans.get_finished_spans() if s.parent == attempt.context]
             owners = cluster.owners_of(b"k")
             assert [s.name for s in steps] == [

@@ -18,7 +18,7 @@ from dynamo_ray.wire.errors import Failure
 from tests.client.scripted import run_scenario
 from tests.support.loopback import rest
 
-PUT = ClientPut([b"k"], [b"v"], [None], [b"i" * 16], [0])
+PUT = ClientPut([b"k"], [b"v"], [b""], [b"i" * 16], [0])
 DONE = PutDone([b"context"])
 
 
@@ -45,9 +45,6 @@ class Coordinator:
 
     def remote_expiry(self, timeout_ms: int) -> int:
         return timeout_ms
-
-    def earliest_remote_ms(self) -> int:
-        return 0
 
 
 def traffic_to(*some):
@@ -132,7 +129,7 @@ def test_failover_resends_only_the_puts_of_a_batch_that_are_still_awaited(
     is_first_stored: bool,
 ) -> None:
     keys = [b"a", b"b", b"c", b"d"]
-    batch = ClientPut(keys, keys, [None] * 4, [key * 16 for key in keys], [0] * 4)
+    batch = ClientPut(keys, keys, [b""] * 4, [key * 16 for key in keys], [0] * 4)
     sent: list[list[bytes]] = []
 
     def script(asked: list[bytes]) -> Any:
@@ -165,7 +162,6 @@ def test_stored_put_is_flagged_as_retried_even_if_its_caller_has_cancelled_it() 
             await asyncio.sleep(0.01)
         awaited[0] = False
         silent.answer(DONE)
-        await asyncio.sleep(0.3)  # for the end of the hedge's window
         assert len(silent.asked) == 1
 
     run_scenario(scenario)

@@ -9,7 +9,15 @@ import pytest
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.transport import flow_control, operations
 from dynamo_ray.core.client import timeouts as client_timeouts
-from dynamo_ray.core.messages.messages import ClientGet, Code, Failure, GetDone, PutDone, Refused
+from dynamo_ray.core.messages.messages import (
+    ClientClocks,
+    ClientGet,
+    Code,
+    Failure,
+    GetDone,
+    PutDone,
+    Refused,
+)
 from dynamo_ray.core.settings import Settings, Times
 from dynamo_ray.errors import (
     BatchError,
@@ -18,10 +26,11 @@ from dynamo_ray.errors import (
     OverloadedError,
     UnavailableError,
 )
-from tests.client.scripted import ScriptedSession, run_scenario
+from tests.client.scripted import ScriptedSession, clocks_for, run_scenario
 from tests.support.fake_sessions import FakeSession
 from tests.support.loopback import run
 
+SEEN = b"a context, with which a put is one request"
 BUSY = Refused(Code.OVERLOADED, "busy")
 ONE_BUSY = Failure(0, Code.OVERLOADED, 2, 0, "busy")
 
@@ -42,7 +51,8 @@ class Slow(FakeSession):
         self, message: Any, timeout_s: float, on_answer: Callable[[Any], None], *_: Any
     ) -> None:
         loop = asyncio.get_running_loop()
-        size = sum(len(value) for value in message.values)
+        is_read = isinstance(message, ClientClocks)
+        size = 0 if is_read else sum(len(value) for value in message.values)
         if self.hangs:
             loop.call_later(timeout_s, on_answer, Refused(Code.UNKNOWN, "no answer"))
             return
@@ -56,8 +66,8 @@ class Slow(FakeSession):
         if took_s > timeout_s:
             loop.call_later(timeout_s, self._end, size, on_answer, Refused(Code.UNKNOWN, "late"))
         else:
-            self.order += message.keys
-            done = PutDone([b"c"] * len(message.keys))
+            self.order += [] if is_read else message.keys
+            done = clocks_for(message) if is_read else PutDone([b"c"] * len(message.keys))
             loop.call_later(took_s, self._end, size, on_answer, done)
 
     def _end(self, size: int, on_answer: Callable[[Any], None], reply: Any) -> None:
@@ -119,11 +129,13 @@ def test_batches_held_by_flow_control_do_not_block_each_other() -> None:
 def test_put_with_short_timeout_raises_overloaded_under_load() -> None:
     async def scenario() -> None:
         client = AsyncClient(Slow(pace=1e6))  # type: ignore[arg-type]
-        flood = [asyncio.ensure_future(client.put(b"%d" % i, bytes(10_000))) for i in range(200)]
+        flood = [
+            asyncio.ensure_future(client.put(b"%d" % i, bytes(10_000), SEEN)) for i in range(200)
+        ]
         await asyncio.sleep(0.01)
         began = asyncio.get_running_loop().time()
         ends = await asyncio.gather(
-            *(client.put(b"k%d" % i, bytes(10_000), timeout_s=0.1) for i in range(100)),
+            *(client.put(b"k%d" % i, bytes(10_000), SEEN, timeout_s=0.1) for i in range(100)),
             return_exceptions=True,
         )
         assert asyncio.get_running_loop().time() - began < 5.0
@@ -151,9 +163,9 @@ def test_default_timeout_grows_while_replies_are_slow() -> None:
 
         session.ask = recording_ask  # type: ignore[method-assign]
         client = AsyncClient(session)  # type: ignore[arg-type]
-        await client.put(b"first", bytes(150_000))
-        await client.put(b"second", bytes(300_000))
-        await client.put(b"third", b"small", timeout_s=0.3)
+        await client.put(b"first", bytes(150_000), SEEN)
+        await client.put(b"second", bytes(300_000), SEEN)
+        await client.put(b"third", b"small", SEEN, timeout_s=0.3)
         assert (
             timeouts[0] == pytest.approx(0.2)
             and timeouts[1] >= 0.6
@@ -170,7 +182,8 @@ def test_puts_to_a_hung_cluster_all_fail_as_timed_out_or_overloaded_within_secon
         client = AsyncClient(session)  # type: ignore[arg-type]
         began = asyncio.get_running_loop().time()
         ends = await asyncio.gather(
-            *(client.put(b"%d" % i, bytes(10_000)) for i in range(500)), return_exceptions=True
+            *(client.put(b"%d" % i, bytes(10_000), SEEN) for i in range(500)),
+            return_exceptions=True,
         )
         assert asyncio.get_running_loop().time() - began < 5.0
         assert {type(end) for end in ends} == {OperationTimeoutError, OverloadedError}
@@ -277,6 +290,9 @@ class PartlyBusySession(FakeSession):
     def ask(
         self, message: Any, timeout_s: float, on_answer: Callable[[Any], None], *_: Any
     ) -> None:
+        if isinstance(message, ClientClocks):
+            on_answer(clocks_for(message))
+            return
         self.asked.append(message)
         reply = self._then if len(self.asked) > 1 and self._then else self._answer(message)
         asyncio.get_running_loop().call_later(0.001, on_answer, reply)
@@ -297,8 +313,8 @@ def test_only_keys_refused_for_overload_are_resent() -> None:
     async def scenario() -> None:
         session = PartlyBusySession({b"1", b"3"})
         client = AsyncClient(session)  # type: ignore[arg-type]
-        await client.put(b"first", b"alone, so that the others leave together")
-        puts = [asyncio.ensure_future(client.put(b"%d" % i, b"v")) for i in range(5)]
+        await client.put(b"first", b"alone, so that the others leave together", SEEN)
+        puts = [asyncio.ensure_future(client.put(b"%d" % i, b"v", SEEN)) for i in range(5)]
         done, waiting = await asyncio.wait(puts, timeout=0.2)
         assert done == {puts[0], puts[2], puts[4]} and len(waiting) == 2
         session.busy.clear()
@@ -320,8 +336,10 @@ def test_puts_cancelled_between_retries_do_not_affect_the_others_in_their_batch(
         keys = [b"%d" % i for i in range(4)]
         session = PartlyBusySession(set(keys))
         client = AsyncClient(session)  # type: ignore[arg-type]
-        first = asyncio.ensure_future(client.put(b"first", b"so that the others leave together"))
-        puts = [asyncio.ensure_future(client.put(key, b"v")) for key in keys]
+        first = asyncio.ensure_future(
+            client.put(b"first", b"so that the others leave together", SEEN)
+        )
+        puts = [asyncio.ensure_future(client.put(key, b"v", SEEN)) for key in keys]
         left = list(cancelled)
 
         def answer(message: Any) -> PutDone:
@@ -455,7 +473,9 @@ def test_count_of_queued_bytes_returns_to_zero_once_all_operations_have_ended() 
 
     async def scenario() -> None:
         client = AsyncClient(Slow(pace=1e6, timeout_s=5.0))  # type: ignore[arg-type]
-        flood = [asyncio.ensure_future(client.put(b"%d" % i, bytes(10_000))) for i in range(200)]
+        flood = [
+            asyncio.ensure_future(client.put(b"%d" % i, bytes(10_000), SEEN)) for i in range(200)
+        ]
         for _ in range(3):
             await asyncio.sleep(0)
         assert client._shared.traffic.held > 1_000_000

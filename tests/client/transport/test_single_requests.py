@@ -19,13 +19,12 @@ from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.client.transport.single_requests import POLL_S
 from dynamo_ray.core.client.attempts import MAX_PATIENCE_S, Attempt
-from dynamo_ray.core.client.mint_windows import needs_window, transfer_s
 from dynamo_ray.core.client.timeouts import DefaultTimeout
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
 from dynamo_ray.core.messages.exact import ExactDone
 from dynamo_ray.core.messages.messages import (
-    LAPSED,
+    ClientClocks,
     ClientGet,
     ClientPut,
     Code,
@@ -35,10 +34,8 @@ from dynamo_ray.core.messages.messages import (
     Refused,
 )
 from dynamo_ray.core.messages.options import RequestOptions
-from dynamo_ray.core.messages.sizes import size_of
 from dynamo_ray.errors import KeyTooLargeError, OperationTimeoutError, ValueTooLargeError
 from dynamo_ray.native import module
-from dynamo_ray.process import runtime
 from dynamo_ray.server.coordinator import embedded_restarts
 from dynamo_ray.server.coordinator.embedded import EmbeddedChannel, embedded_channel
 from dynamo_ray.server.coordinator.embedded_restarts import EmbeddedCoordinator
@@ -48,6 +45,7 @@ from dynamo_ray.wire.keys import client_credentials, client_token
 from dynamo_ray.wire.listener import ListenerConfig, serve
 from dynamo_ray.wire.options import ignore
 from dynamo_ray.wire.peers import Hooks, Peer
+from tests.client.scripted import READ_CONTEXT, TICKET
 from tests.client.transport.scripted import CONFIG, PUT_DONE, SECRET, Coordinator
 from tests.core.client.test_coordinators import client_at
 from tests.server.coordinator.test_embedded_restarts import start_at_new_ports
@@ -116,55 +114,6 @@ def test_client_sends_the_first_of_20_concurrent_increments_alone_and_batches_th
     run_scenario(scenario)
 
 
-@needs_fast_path
-@ways
-def test_only_writes_without_a_context_have_a_window_which_grows_after_a_lapse(is_fast):
-    async def scenario() -> None:
-        async with connected(is_fast) as (one, client):
-            await client.put("key", b"value", b"", timeout_s=100)
-            await client.delete("key", timeout_s=100)
-            replies = [PUT_DONE, Refused(Code.EXPIRED, LAPSED)]
-            one.answer = lambda message: replies.pop()
-            await client.put("key", b"value", timeout_s=100)
-            assert one.asked[0].options == RequestOptions(0, False)
-            sent_ms = [expires_ms - 100_000 for expires_ms in one.expires_ms[-3:]]
-            windows_ms = [
-                put.options.mint_by_ms - at for put, at in zip(one.asked[1:], sent_ms, strict=True)
-            ]
-            assert all(0 < window_ms < 50_000 for window_ms in windows_ms)
-            assert windows_ms[2] > 3 * windows_ms[1]
-            assert one.asked[2].put_ids == one.asked[3].put_ids and not one.asked[3].options.again
-
-    run_scenario(scenario)
-
-
-@ways
-def test_window_of_a_large_put_is_all_of_a_short_timeout_unless_that_is_the_default(is_fast):
-    async def scenario() -> None:
-        async with connected(is_fast) as (one, client):
-            for timeout_s in 1.5, None:  # the default is 2 s, and a first window over 0.7 s
-                await client.put("key", bytes(100_000), timeout_s=timeout_s)
-            rests_ms = [
-                expires_ms - put.options.mint_by_ms
-                for put, expires_ms in zip(one.asked, one.expires_ms[-2:], strict=True)
-            ]
-            assert rests_ms[0] <= 0 < rests_ms[1]
-
-    run_scenario(scenario)
-
-
-@ways
-def test_put_returns_only_after_the_window_of_an_attempt_with_an_unknown_outcome(is_fast):
-    async def scenario() -> None:
-        async with connected(is_fast) as (one, client):
-            replies = [PUT_DONE, Refused(Code.UNKNOWN, LAPSED)]
-            one.answer = lambda message: replies.pop()
-            await client.put("key", b"value", timeout_s=100)
-            assert runtime.monotonic() * 1000 > one.asked[0].options.mint_by_ms + 1
-
-    run_scenario(scenario)
-
-
 @ways
 def test_put_and_get_send_expected_requests(is_fast: bool) -> None:
     async def scenario() -> None:
@@ -175,11 +124,15 @@ def test_put_and_get_send_expected_requests(is_fast: bool) -> None:
             found = await client.get("key", r=1)
             assert (await client.get("key")).degraded and found.degraded
             puts, gets = one.asked[:2], one.asked[2:]
-            assert [(put.keys, put.values, put.options._replace(mint_by_ms=0)) for put in puts] == [
+            assert [(put.keys, put.values, put.options) for put in puts] == [
                 (["clé".encode()], [b"value"], RequestOptions(0, False)),
                 ([b"key"], [b""], RequestOptions(3, True)),
             ]
             assert puts[0].put_ids != puts[1].put_ids
+            assert one.reads[-2:] == [ClientClocks(put.keys, put.options) for put in puts]
+            assert {(*put.contexts, put.put_ids[0][16:]) for put in puts} == {
+                (READ_CONTEXT, TICKET)
+            }
             assert gets == [ClientGet([b"key"], RequestOptions(1, False)), ClientGet([b"key"])]
 
     run_scenario(scenario)
@@ -453,7 +406,8 @@ def test_puts_of_concurrent_tasks_stay_batched_when_each_task_puts_repeatedly(
 
             callers = [keep_putting(b"%d" % i) for i in range(10)]
             await asyncio.gather(client.put(b"first", b"value"), *callers)
-            assert [len(message.keys) for message in one.asked] == [1] + [10] * 5
+            for sent in one.asked, one.reads[1:]:
+                assert [len(message.keys) for message in sent] == [1] + [10] * 5
             assert (client._shared.single_requests.sender is not None) == is_fast
 
     run_scenario(scenario)
@@ -497,24 +451,22 @@ def test_fast_path_encodes_and_decodes_exactly_like_python() -> None:
         loop, compiled = asyncio.get_running_loop(), module()
         on_odd = lambda: odd.append(sender.detach())  # noqa: E731
         sender = compiled.Sender(line, loop, time.monotonic, ignore, on_odd)
-        sender.default_s, sender.is_open, sender.window_s = 3.0, True, 0.02
+        sender.default_s, sender.is_open, sender.life_s = 3.0, True, 10.0
         good = 0
         for _ in range(20_000):
             timeout_s = rng.choice((DefaultTimeout(2.0), 1.0))
             request = RequestOptions(rng.choice((0, 3, 200)), rng.random() < 0.5)
             options = BatchOptions(timeout_s, request)
             key, is_put = rng.randbytes(rng.choice((1, 16, 300))), rng.random() < 0.5
-            value, context = rng.choice((b"", b"value", None)), rng.choice((b"", b"c", None))
-            row: Any = (key, value, context, b"i" * 16, rng.choice((0, 70_000)))
-            message: Any = ClientGet((key,), request)
+            value, context = rng.choice((b"", b"value", None)), rng.choice((b"", b"c"))
+            row: Any = (key, value, context, b"i" * rng.choice((16, 32)), rng.choice((0, 70_000)))
+            read, kind_of_read = rng.choice((((key,), ClientGet), ((key, None), ClientClocks)))
+            message: Any = kind_of_read((key,), request)
             reply: Any = GetDone([rng.choice((None, b"state"))], [b"seal"], rng.random() < 0.5)
             if is_put:
                 columns = tuple((item,) for item in row)
                 message, reply = ClientPut(*columns, request), PutDone([b"context"])
-            if needs_window(message):
-                window_ms = int(1000 * (0.02 + transfer_s(size_of(message))))
-                message = message.with_options(request._replace(mint_by_ms=1000 + window_ms))
-            future = sender.submit(row if is_put else (key,), options)
+            future = sender.submit(row if is_put else read, options)
             assert line.frame == pack(
                 (9, message.KIND, 4000 if timeout_s == 2.0 else 2000, *to_fields(message))
             )
@@ -559,7 +511,7 @@ def test_client_sends_requests_through_the_c_extension_to_a_coordinator_in_its_o
                 await client.put(b"k" * 5000, b"value")
             found = await client.get("key")
             assert (found.value, found.context) == (b"second", written.context)
-            assert sender.latencies()[0] == 2, "expected one put and one get on the fast path"
+            assert sender.latencies()[0] == 4, "expected all but the first read on the fast path"
             fairness = channel._server.coordinator._fairness
             assert not fairness.is_shared(channel.connection, time.monotonic()), "not one client"
             await client.close()
@@ -614,7 +566,7 @@ def test_fast_path_keeps_an_operation_pending_if_resolving_its_future_raises() -
     loop = SimpleNamespace(create_future=lambda: future)
     sender = module().Sender(connection, loop, time.monotonic, ignore, ignore)
     sender.is_open = True
-    assert sender.submit((b"key", b"value", None, bytes(16), 0), BatchOptions(1.0)) is future
+    assert sender.submit((b"key", b"value", b"", bytes(16), 0), BatchOptions(1.0)) is future
     with pytest.raises(MemoryError):
         sender.take(pack((2, PUT_DONE.KIND, *to_fields(PUT_DONE)))[HEADER_BYTES:])
     assert sender.detach()[3] is future
@@ -641,7 +593,7 @@ def test_fast_path_takes_any_timeout_and_hands_over_just_when_python_would_ping(
     timeout_s, answer_s, size
 ):
     record, one, _ = client_at(0.002, 0.002, answer_s=answer_s)
-    row = (b"key",) if size is None else (b"key", bytes(size), None, bytes(16), 0)
+    row = (b"key",) if size is None else (b"key", bytes(size), b"", bytes(16), 0)
     message = (ClientGet if size is None else ClientPut)(*zip(row))
     attempt = Attempt(record, one, message, 100.0, timeout_s, [0], is_first=True)
     while not attempt.pinged:

@@ -9,6 +9,7 @@ import pytest
 import dynamo_ray
 from dynamo_ray import AsyncClient, BadRequestError, UnavailableError
 from dynamo_ray.client.tracing.staleness import KEY, KEYS, Staleness
+from dynamo_ray.client.transport.operations import PutOperations
 from tests.support.loopback import Loopback, Threaded, run_for_real
 
 pytestmark = pytest.mark.extended
@@ -77,5 +78,15 @@ def test_staleness_statistics_count_each_read_once(tmp_path: Path) -> None:
                 await client.get("k", r=1)
             assert server.coordinator.missed.to_dict()["reads"] == before + 3
             assert ((await client.staleness(0.1)).reads or 0) > 3
+
+    run_for_real(scenario())
+
+
+def test_probing_puts_do_not_read_first_or_their_gets_would_come_too_early(tmp_path, monkeypatch):
+    monkeypatch.setattr(PutOperations, "one", None)
+
+    async def scenario():
+        async with Loopback(tmp_path) as cluster:
+            assert (await (await cluster.connect()).staleness(0.1)).probes
 
     run_for_real(scenario())

@@ -19,8 +19,11 @@ def test_trace_of_put_and_get_lists_nodes_and_requests(tmp_path: Path) -> None:
             traced = client.with_options(trace=traces.append)
             await traced.put("k", b"v")
             assert (await traced.get("k")).value == (await client.get("k")).value == b"v"
-            put, get = traces
+            clock, put, get = traces
             owners = cluster.owners_of(b"k")
+            assert (clock.operation, clock.needed, clock.error) == ("clock", 2, "")
+            texts = sorted(step.text for step in clock.attempts[0].steps)
+            assert texts == ["holds nothing", "holds nothing", "not waited for"]
             assert [step.asks for step in put.attempts[0].steps] == ["mint", "merge", "merge"]
             assert [step.node for step in get.attempts[0].steps] == owners
             assert {step.said for step in get.attempts[0].steps} == {"fetched"}
@@ -40,10 +43,10 @@ def test_trace_shows_a_hung_node_and_the_fallback_replica_used_instead(tmp_path:
         async with Loopback(tmp_path) as cluster:
             traces = list[Trace]()
             traced = (await cluster.connect()).with_options(trace=traces.append)
-            await traced.put("k", b"v")
+            written = await traced.put("k", b"v")
             last = cluster.owners_of(b"k")[2]
             cluster.hang(last)
-            await traced.put("k", b"w")  # tracing waits until the node is suspected
+            await traced.put("k", b"w", written.context)  # it waits until the node is suspected
             cluster.wake(last)
             steps = {step.node: step for step in traces[-1].attempts[0].steps}
             assert steps[last].suspected_ms is not None
@@ -109,8 +112,8 @@ def test_tracing_works_for_linearizable_keys_and_with_an_embedded_coordinator(
                 await traced.put("k", b"v")
                 assert (await traced.exact.get("k")).value == b"v"
             kinds = [[step.asks for step in one.attempts[0].steps] for one in traces]
-            assert kinds == [["operate"], ["mint", "merge", "merge"], ["fetch"] * 3]
-            assert [one.operation for one in traces] == ["exact put", "put", "exact get"]
+            assert kinds == [["operate"], ["fetch"] * 3, ["mint", "merge", "merge"], ["fetch"] * 3]
+            assert [one.operation for one in traces] == ["exact put", "clock", "put", "exact get"]
 
     run(scenario())
 
