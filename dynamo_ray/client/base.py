@@ -12,14 +12,15 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from dynamo_ray.client.arguments import Key, Row, put_row, value_bytes
 from dynamo_ray.client.results import Found, Written, as_degraded, as_written
 from dynamo_ray.client.time_budget import TimeBudget
-from dynamo_ray.client.transport.batching import BatchOptions
+from dynamo_ray.client.transport.batching import BatchOptions, RepeatOptions
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.client.transport.shared_sessions import SharedSession
 from dynamo_ray.client.update_queue import UpdateLock
+from dynamo_ray.core.client.call import RESENT_FOR
 from dynamo_ray.core.client.timeouts import DefaultTimeout, overall_s, queueing_s
 from dynamo_ray.core.messages.options import NO_OPTIONS
 from dynamo_ray.core.versions.expiry import absolute_ttl
-from dynamo_ray.errors import BadRequestError, ClosedError
+from dynamo_ray.errors import BadRequestError, ClosedError, OperationTimeoutError
 from dynamo_ray.process import runtime
 from dynamo_ray.resolvers import Resolver
 
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from dynamo_ray.native._compiled import Sender
 
 T = TypeVar("T")
+TOO_OLD = "the write is too old to be sent again"
 
 
 class BaseClient:
@@ -154,7 +156,15 @@ class BaseClient:
         """Write the new value of an `update`, which is resent after a time-out."""
         with budget.step() as left_s:
             timeout_s, request, _ = self._options(self._put_options, timeout_s=left_s)
-            return await self._write(row, BatchOptions(timeout_s, request, True))
+            if budget.risked is None:
+                return await self._write(row, BatchOptions(timeout_s, request, True))
+            age_s, life_s = budget.risked.age_s, self.session.settings.times.timeout_max_s
+            if age_s + life_s > RESENT_FOR * life_s:
+                budget.begin(0.0)  # ends the caller's retries
+                raise OperationTimeoutError(0, 0, True, TOO_OLD)
+            options = RepeatOptions(timeout_s, request, True)
+            options.risked_at = self._shared.loop.time() - age_s
+            return await self._write(row, options)
 
     def _change_terms(self) -> tuple[Hashable, float | None, float]:
         """Return (batching key, total time-out, queueing time-out) for a CRDT update.

@@ -15,6 +15,8 @@ from collections.abc import (
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from dynamo_ray.client.retries import REPEAT_FOR_S, may_have_applied
+from dynamo_ray.client.time_budget import Stopwatch
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.errors import (
     BatchError,
@@ -214,6 +216,8 @@ class _BulkWrite:
         self._retries: dict[asyncio.Task[None], int] = {}
         self._resume_at: int | None = None
         self._keys_in_flight: set[bytes] = set()
+        # The keys in flight whose writes may have been applied: since when, and the error.
+        self._unknown: dict[bytes, tuple[Stopwatch, DynamoError]] = {}
         self._written_at = 0.0
 
     async def run(self, items: Iterable[BulkInput] | AsyncIterable[Iterable[BulkInput]]) -> Tally:
@@ -290,6 +294,8 @@ class _BulkWrite:
             wait_s = backoff.next_s()
             if is_retry:
                 await runtime.sleep(wait_s)
+            if not (pending := self._without_old(pending, offset)):
+                return
             failures = await self._try(pending)
             self._count(pending, failures)
             to_retry = {key for key, error in failures.items() if _is_temporary(error)}
@@ -309,7 +315,7 @@ class _BulkWrite:
                 to_retry -= {key for key, error in failures.items() if _is_full(error)}
             for key in failures.keys() - to_retry:
                 self._fail(key, failures[key], offset)
-            self._keys_in_flight -= pending.keys() - to_retry
+            self._release(pending.keys() - to_retry)
             pending = {key: pending[key] for key in pending if key in to_retry}
             self._tally.retried += len(pending)
             if pending and split_off:
@@ -321,6 +327,21 @@ class _BulkWrite:
             if pending and not is_retry:
                 await runtime.sleep(wait_s)
             checked_at = now
+
+    def _without_old(self, pending: dict[bytes, Item], offset: int) -> dict[bytes, Item]:
+        """Fail the items that may have been written too long ago, and return the others."""
+        unknown = self._unknown
+        old = [key for key in pending if key in unknown and unknown[key][0].age_s > REPEAT_FOR_S]
+        for key in old:
+            self._fail(key, unknown[key][1], offset)
+            del pending[key]
+        self._release({*old})
+        return pending
+
+    def _release(self, keys: set[bytes]) -> None:
+        self._keys_in_flight -= keys
+        for key in self._unknown.keys() & keys:
+            del self._unknown[key]
 
     def _count(self, tried: dict[bytes, Item], failures: dict[Any, DynamoError]) -> None:
         written = [item for key, item in tried.items() if key not in failures]
@@ -361,6 +382,7 @@ class _BulkWrite:
         expiries = {key: item.expiry_ms for key, item in items.items() if item.expiry_ms}
         if expiries and not options.ttl_s:
             extra["expiries_ms"] = expiries  # such items need a client like ExpiryWriter
+        sent = Stopwatch()
         try:
             await self._client.put_many(
                 {key: item.value for key, item in items.items()},
@@ -372,6 +394,9 @@ class _BulkWrite:
                 **extra,
             )
         except BatchError as error:
+            for key, failure in error.failures.items():
+                if may_have_applied(failure):
+                    self._unknown.setdefault(key, (sent, failure))
             return error.failures
         return {}
 

@@ -18,7 +18,7 @@ from dynamo_ray.client.blocking.client import Client
 from dynamo_ray.client.exact.lock_driver import LockDriver
 from dynamo_ray.client.exact.locks import acquire_blocking, release_blocking
 from dynamo_ray.client.results import ExactFound
-from dynamo_ray.client.retries import retried
+from dynamo_ray.client.retries import may_have_applied, retried
 from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.errors import (
     BadRequestError,
@@ -175,7 +175,9 @@ class ExactConnection(ABC):
                 }
                 left[:] = failed
                 if failed:
-                    raise min(failed.values(), key=lambda failure: failure.retryable) from None
+                    raise min(
+                        failed.values(), key=lambda one: (one.retryable, not may_have_applied(one))
+                    ) from None
 
         for batch in batches(keys, size, CALL_BYTES, CALL_KEYS):
             left[:] = batch

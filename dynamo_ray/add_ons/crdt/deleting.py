@@ -144,7 +144,7 @@ class Deletion:
 
     async def _write(self, found: Found, value: bytes | None, ttl_ms: int) -> None:
         row = (*put_row(self._key, value, found.context, None)[:-1], ttl_ms)
-        with self._unconfirmed.watch():
+        with self._unconfirmed.watch(), self._budget.risking():
             written = await self._client._write_with_retries(row, self._budget)
         self.written = self._degraded.note(written)
 

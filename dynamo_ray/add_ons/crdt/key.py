@@ -17,7 +17,7 @@ have fewer than W copies. An empty sibling then confirms a large value, so that 
 
 A retried put may be stored twice. That is harmless, because both copies hold the same entry ids.
 For the same reason, a change whose put is unconfirmed (unconfirmed.py) can be written again, as
-part of a compaction.
+part of a compaction. That ends when a removal of its items may be forgotten (`TimeBudget.risked`).
 """
 
 import math
@@ -51,7 +51,7 @@ from dynamo_ray.add_ons.crdt.unconfirmed import UnconfirmedError, UnconfirmedPut
 from dynamo_ray.client.arguments import Row, put_row
 from dynamo_ray.client.results import CONCURRENT, Found, Written, state_of
 from dynamo_ray.client.rewriting import Client, RewriteReader
-from dynamo_ray.client.time_budget import TimeBudget
+from dynamo_ray.client.time_budget import Stopwatch, TimeBudget
 from dynamo_ray.client.transport.shared_sessions import SharedSession
 from dynamo_ray.client.update_queue import UpdateLock
 from dynamo_ray.core.backoff import Backoff
@@ -485,8 +485,10 @@ class _Change:
         change, removed, relies = self._own_part(), [], self._relies_on_compaction(found)
         if self._edit.removes is not None:
             _, change, removed = self._plan(found)
+        sent = Stopwatch()
         if (context := await self._put_change(change)) is None:
             return removed
+        self._budget.risked = self._budget.risked or sent  # a renewal would repeat the change
         try:
             dot = reserved_dot(_clock_of(context), _clock_of(self._context))
             if (last := await self._await_renewal(first, dot, relies)) is not None:
@@ -637,7 +639,8 @@ class _Change:
     async def _put_change(self, change: Value) -> bytes | None:
         """Store a delta, and return its context; or None if it took a compaction to store it."""
         try:
-            return await self._put(encode(change), self._context)
+            with self._budget.risking():
+                return await self._put(encode(change), self._context)
         except UnconfirmedError as error:
             await self._write_again(change, bool(self._expiry_ms), error.timeout)
         return None
@@ -666,11 +669,15 @@ class _Change:
             with _explaining_size(), self._unconfirmed.watch():
                 row = put_row(self._key, payload, context, None)
                 written = await self._client._write_expiring(row, self._expiry_ms, self._budget)
-            return self._degraded.note(written).context
-        with _explaining_size(), self._unconfirmed.watch(), self._budget.step() as left_s:
-            written = await self._client.put(
-                self._key, payload, context, ttl_s=self._ttl_s, timeout_s=left_s
-            )
+        elif self._budget.risked is not None:
+            with _explaining_size(), self._unconfirmed.watch():
+                row = put_row(self._key, payload, context, self._ttl_s)
+                written = await self._client._write_with_retries(row, self._budget)
+        else:
+            with _explaining_size(), self._unconfirmed.watch(), self._budget.step() as left_s:
+                written = await self._client.put(
+                    self._key, payload, context, ttl_s=self._ttl_s, timeout_s=left_s
+                )
         return self._degraded.note(written).context
 
     async def _replace(self, found: Found, whole: Value) -> Dot | None:
@@ -685,7 +692,7 @@ class _Change:
         if self._age_s(found) > policy.FRESH_S and not self._was_held_up:
             self._was_held_up = True  # only once, or a slow client could never compact
             raise _OldReadError(0, 0, False, OLD_READ)
-        with _explaining_size(), self._unconfirmed.watch():
+        with _explaining_size(), self._unconfirmed.watch(), self._budget.risking():
             written = await client._write_back(
                 self._key, payload, found, self._budget, self._ttl_s, self._expiry_of(found)
             )

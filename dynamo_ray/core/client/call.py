@@ -117,6 +117,7 @@ class Call[C: Coordinator]:
     awaits: Callable[[int], bool]  # whether a row's caller still waits
     is_update: bool = False
     is_traced: bool = False
+    repeats_at: float = inf  # when an earlier call sent this write, which may have been applied
     state: State = State.NEW
     # Each open row, with the reason to send it again, or None while it only waits for a reply.
     _open: dict[int, Reason | None] = field(default_factory=dict)
@@ -363,7 +364,7 @@ class Call[C: Coordinator]:
         is_anew = reason in ANEW and not (
             reason is Reason.OVERLOAD and (is_uncertain or self._to_update())
         )
-        if is_uncertain and self._life_s(now) < MIN_TIMEOUT_S:
+        if (is_uncertain or self.repeats_at < inf) and self._life_s(now) < MIN_TIMEOUT_S:
             return None
         pause_s = resends.pause_s(reason, coordinator, self.timeout_s)
         effects: Effects[C] = []
@@ -414,7 +415,7 @@ class Call[C: Coordinator]:
         self, to: C, message: ClientRequest, rows: Sequence[int], reason: Reason | None, now: float
     ) -> Attempt[C]:
         if not self._pending and not self._maybe_applied:
-            self._risked_at = now
+            self._risked_at = min(now, self.repeats_at)
         left_s, is_first = self._left_s(now), not self._resends.tried
         self._resends.tried.append(to)
         terms = left_s, rows, reason, is_first, self.is_traced, self._life_s(now)

@@ -357,7 +357,7 @@ async def test_set_add_reports_an_unknown_outcome_if_the_put_that_merges_sibling
         raise UnavailableError(2, 1)
 
     async def time_out(*_):
-        monkeypatch.setattr(AsyncClient, "put", refuse)
+        monkeypatch.setattr(AsyncClient, "_write", refuse)
         raise OperationTimeoutError(2, 1, True)
 
     monkeypatch.setattr(policy, "COMPACTION_PERIOD", 1)

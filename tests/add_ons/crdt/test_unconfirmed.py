@@ -4,8 +4,12 @@ import asyncio
 
 import pytest
 
-from dynamo_ray import OperationTimeoutError, TooManySiblingsError, UnavailableError
-from tests.add_ons.crdt.requests import on_cluster
+from dynamo_ray import CONCURRENT, OperationTimeoutError, TooManySiblingsError, UnavailableError
+from dynamo_ray.add_ons.crdt.logic import policy
+from dynamo_ray.add_ons.crdt.logic.header import compaction_notice
+from dynamo_ray.add_ons.crdt.logic.value import Kind
+from tests.add_ons.crdt.requests import LARGE, on_cluster
+from tests.client.scripted import either_clock, pass_time
 
 
 def disturb(client, outcomes):
@@ -113,3 +117,83 @@ async def test_put_that_fails_in_an_outage_is_not_repeated(cluster, client, fail
     disturb(client, [succeeds, fails])
     with pytest.raises(OperationTimeoutError):
         await client.shared_set("s").add("milk")
+
+
+def after_reading(client, count, act):
+    """Call `act` when the client's next `count` reads have returned."""
+    get, left = client.get, iter(range(count - 1, -1, -1))
+
+    async def counted(*arguments, **options):
+        found = await get(*arguments, **options)
+        if next(left, None) == 0:
+            act()
+        return found
+
+    client.get = counted
+
+
+CHANGES = {
+    "add": (1, lambda shared: shared.add("eggs")),
+    "clear": (0, lambda shared: shared.clear()),
+    "delete_key": (0, lambda shared: shared.delete_key()),
+}
+
+
+@either_clock
+@pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.parametrize(("paused_s", "goes_on"), [(35, True), (45, False)])
+@on_cluster()
+async def test_change_is_not_made_again_once_its_removal_may_be_forgotten(
+    cluster, client, clock, change, paused_s, goes_on
+):
+    """No attempt may be valid for longer than 50 s after the first, and each lasts up to 10 s."""
+    puts_before, make = CHANGES[change]
+    shared = client.shared_set("s")
+    await shared.add("milk")
+
+    async def is_dropped_before_a_pause(put):
+        after_reading(client, 1, lambda: pass_time(clock, paused_s))
+        await is_dropped(put)
+
+    disturb(client, [*[succeeds] * puts_before, is_dropped_before_a_pause])
+    if goes_on:
+        await make(shared)
+    else:
+        with pytest.raises(OperationTimeoutError) as raised:
+            await make(shared)
+        assert raised.value.maybe_applied and type(raised.value) is OperationTimeoutError
+    assert (await shared.read() != {"milk"}) == goes_on
+
+
+@either_clock
+@on_cluster()
+async def test_addition_does_not_follow_an_old_compaction_that_may_hold_it(
+    cluster, client, clock, monkeypatch
+):
+    monkeypatch.setattr(policy, "COMPACTION_PERIOD", 1)
+
+    async def times_out(put):
+        pass_time(clock, 45)
+        raise OperationTimeoutError(2, 1, True)
+
+    disturb(client, [succeeds, times_out])
+    with pytest.raises(OperationTimeoutError) as raised:
+        await client.shared_set("s").add("milk")
+    assert raised.value.maybe_applied and not await client.shared_set("s").read()
+
+
+@either_clock
+@on_cluster()
+async def test_stored_change_is_not_written_again_by_a_late_renewal(cluster, client, clock):
+    shared = client.shared_set("s", ttl_s=3600)
+    await shared.add(LARGE)
+    await client.put("s", compaction_notice(Kind.SET), CONCURRENT, ttl_s=3600)
+
+    async def succeeds_before_a_pause(put):
+        written = await put()
+        pass_time(clock, 45)
+        return written
+
+    disturb(client, [succeeds, succeeds_before_a_pause])
+    with pytest.raises(OperationTimeoutError, match="the change was written"):
+        await shared.add("milk")
