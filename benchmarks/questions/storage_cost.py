@@ -56,7 +56,7 @@ from dynamo_ray.core.messages.exact import Kind
 from dynamo_ray.core.messages.messages import Mint
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
-from dynamo_ray.core.versions.version import LENGTH_AT, PAYLOAD_AT, PUT_ID_AT
+from dynamo_ray.core.versions.version import EMPTY_CLOCK, LENGTH_AT, PAYLOAD_AT, PUT_ID_AT
 from dynamo_ray.native import ENVIRONMENT, keys_of, module, new_map
 from dynamo_ray.server.node.snapshots import SLICE_KEYS, copy_slice
 from dynamo_ray.storage.codec import Columns
@@ -101,7 +101,7 @@ def minted(replica: Replica, count: int, group: int, first: int = 0) -> Iterator
         keys = [b"key-%012d" % n for n in range(at, min(count, at + group))]
         places = [partition_of(key, PARTITIONS) for key in keys]
         values = [os.urandom(VALUE_BYTES) for _ in keys]
-        nothing: list[Any] = [None] * len(keys)
+        nothing = [EMPTY_CLOCK] * len(keys)
         ids = [os.urandom(16) for _ in keys]
         zeros = [0] * len(keys)
         effects = replica.on_mint(None, Mint(keys, places, values, nothing, ids, zeros), 1_000)

@@ -19,6 +19,7 @@ from cli.keys.trace import Traces
 from cli.monitor.status import _fetch_status, _show_status
 from cli.monitor.status_warnings import warnings_of
 from dynamo_ray.admin.restore import ClusterInternals
+from dynamo_ray.client.results import CONCURRENT
 from dynamo_ray.core.settings import Settings
 from tests.cli.conftest import ROOT, Command, known_as
 from tests.monitor.samples import node, sample
@@ -100,7 +101,7 @@ def test_trace_of_a_put_whose_first_owner_hangs(
             await asyncio.sleep(0.1)  # its estimate follows at the next tick
             cluster.hang(owner := cluster.owners_of(b"item:42")[0])
             with Traces(True) as traces:
-                await client.with_options(trace=traces.callback).put("item:42", b"lamp")
+                await client.with_options(trace=traces.callback).put("item:42", b"lamp", CONCURRENT)
             cluster.wake(owner)
 
     run(scenario())

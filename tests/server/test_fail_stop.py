@@ -16,6 +16,7 @@ from dynamo_ray.actors.hosting.server_thread import HostedServer
 from dynamo_ray.core.coordination.fairness import FairQueue
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
 from dynamo_ray.core.messages.messages import Fetch, Mint
+from dynamo_ray.core.versions.version import EMPTY_CLOCK
 from dynamo_ray.process import runtime
 from dynamo_ray.server.fail_stop import stop_if_invariant_failed
 from dynamo_ray.wire.keys import PEER
@@ -99,7 +100,7 @@ def put_until_an_assertion_fails(folder: Path) -> None:
     hosted = started(folder)
     for key in b"good", b"bad":
         with suppress(AssertionError):
-            ask(hosted, Mint([key], [0], [b"value"], [None], [key.ljust(16)], [0]))
+            ask(hosted, Mint([key], [0], [b"value"], [EMPTY_CLOCK], [key.ljust(16)], [0]))
         print(key.decode(), flush=True)
         hosted.server.node.replica.dots.on_minted = break_invariant  # called after the change
 

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from dynamo_ray.client.results import CONCURRENT
 from dynamo_ray.core.settings import Settings, Times, settings_from
 from dynamo_ray.errors import BatchError
 from tests.support.load import Load
@@ -367,7 +368,7 @@ def test_put_that_reaches_nodes_after_its_timeout_is_not_applied(tmp_path: Path)
             for owner in owners:
                 cluster.hang(owner)
             ends = await asyncio.gather(
-                client.put("late", b"late", timeout_s=0.3), return_exceptions=True
+                client.put("late", b"late", CONCURRENT, timeout_s=0.3), return_exceptions=True
             )
             assert type(ends[0]).__name__ == "OperationTimeoutError"
             assert ends[0].maybe_applied and ends[0].required == 1

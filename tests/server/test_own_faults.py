@@ -11,6 +11,7 @@ import dynamo_ray
 from dynamo_ray.admin.scan import scan
 from dynamo_ray.admin.status import status
 from dynamo_ray.client.async_client import AsyncClient
+from dynamo_ray.client.results import CONCURRENT
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.secret_rotation import steps_to_new
 from dynamo_ray.core.settings import Settings
@@ -105,7 +106,7 @@ def test_write_in_flight_keeps_its_unknown_outcome(tmp_path):
             client = await cluster.connect()
             for name in cluster.nodes:
                 cluster.hang(name)
-            writes = client.put("k", b"v"), client.exact.add("n")
+            writes = client.put("k", b"v", CONCURRENT), client.exact.add("n")
             ended = asyncio.gather(*writes, return_exceptions=True)
             await asyncio.sleep(0.005)
             await hand_out(cluster, [NEW], pause_s=0)

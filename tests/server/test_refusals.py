@@ -27,6 +27,7 @@ from dynamo_ray.core.messages.kinds import (
 from dynamo_ray.core.messages.messages import Code, Fetch, Merge, Mint, Minted, Refused
 from dynamo_ray.core.replica.pages import COPY_KEYS
 from dynamo_ray.core.settings import settings_from
+from dynamo_ray.core.versions.version import EMPTY_CLOCK
 from dynamo_ray.errors import ClusterNotFoundError, OverloadedError
 from dynamo_ray.process import runtime
 from dynamo_ray.server.member_server import monotonic_ms
@@ -40,7 +41,7 @@ KEY = b"key"
 
 def mint_of(cluster: Loopback, key: bytes = KEY) -> Mint:
     partition = partition_of(key, cluster.config.settings.partitions)
-    return Mint([key], [partition], [b"value"], [None], [os.urandom(16)], [0])
+    return Mint([key], [partition], [b"value"], [EMPTY_CLOCK], [os.urandom(16)], [0])
 
 
 async def caller(cluster: Loopback, name: str, credentials: Credentials) -> Any:

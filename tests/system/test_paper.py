@@ -25,8 +25,8 @@ def stage(*commands: str) -> Stage:
 
 
 def reply_to(at: Stage, command: str) -> str:
-    """Run a scenario command and return the reply that the client received."""
-    (line,) = [line for line in at.run(command) if line.startswith("client <- ")]
+    """Run a scenario command and return the last reply that the client received."""
+    *_, line = [line for line in at.run(command) if line.startswith("client <- ")]
     return line.removeprefix("client <- ")
 
 
@@ -89,7 +89,7 @@ def test_paper_section_4_4_put_with_context_replaces_previous_version() -> None:
 
 
 def test_paper_section_4_4_put_with_merged_context_reconciles_branches() -> None:
-    d2 = mint(None, dot("x", 1), None, body(b"D2")).state
+    d2 = mint(None, dot("x", 1), CONCURRENT, body(b"D2")).state
     d3 = mint(d2, dot("y", 1), clock_of(d2), body(b"D3")).state
     d4 = mint(d2, dot("z", 1), clock_of(d2), body(b"D4")).state
     both = merge(d3, d4)
@@ -151,9 +151,11 @@ def test_paper_section_4_6_write_with_w_1_is_refused_only_if_all_nodes_are_down(
 def test_paper_section_4_8_3_suspected_node_is_skipped_but_stays_owner() -> None:
     """Requests bypass a suspected node, and return to it when the suspicion ends."""
     at = stage("cluster nodes=4", "suspect n0")
-    assert at.run("put cart milk")[0] == "co -> n1  Mint cart=milk"
+    lines = at.run("put cart milk")
+    assert not any(line.startswith("co -> n0") for line in lines)
+    assert "co -> n1  Mint cart=milk" in lines
     at.run("suspect")
-    assert at.run("put cart milk")[0] == "co -> n0  Mint cart=milk"
+    assert "co -> n0  Mint cart=milk" in at.run("put cart milk")
 
 
 # 5 Implementation

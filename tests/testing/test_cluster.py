@@ -100,7 +100,7 @@ def test_ping_from_before_a_jump_expires_no_request(cluster):
         assert peer.remote_expiry(60_000) > runtime.monotonic() * 1000
 
 
-def test_traced_put_keeps_its_window_after_a_jump(cluster):
+def test_traced_put_does_not_expire_after_a_jump(cluster):
     traces = []
     client = connect("shop").with_options(trace=traces.append)
     cluster.advance(3600)

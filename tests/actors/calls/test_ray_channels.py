@@ -51,10 +51,10 @@ def test_estimate_is_not_ahead_of_a_slower_clock_after_a_day_and_a_call_renews_i
         channel = RayChannel(handle, lambda: handle, key=KEY)
         channel.take_reading(remote_ms())
         clock.now = DAY_S
-        assert channel.earliest_remote_ms() <= remote_ms() < channel.remote_expiry(0)
+        assert channel._earliest_remote_ms() <= remote_ms() < channel.remote_expiry(0)
         channel.call(0, (), ignore, ignore)
         await asyncio.sleep(0.01)
-        assert channel.earliest_remote_ms() == remote_ms()
+        assert channel._earliest_remote_ms() == remote_ms()
 
     run(scenario())
 

@@ -137,15 +137,15 @@ class Copies:
         """Mint `put` at `node`, as Replica does. Return the put's result, and its delta if new."""
         held, dots = self.states[node], self._dots[node]
         if held and (earlier := version.dot_of(held, put.put_id) or mark_in(held, put.put_id)):
-            return Written(MAC + retry_context(held, earlier, put.context)), None
+            return Written(MAC + retry_context(earlier, put.context)), None
         dot = dots.next_dot(KEY, held)
         body = VersionBody(version.Kind.VALUE, self.now_ms, 0, put.put_id, put.payload)
-        state, delta, _ = mint(held, dot, put.context, body)
+        state, delta, *_ = mint(held, dot, put.context, body)
         if again:
             mark = mark_of(put.put_id, put.put_id)
             state, delta = with_mark(state, mark), with_mark(delta, mark)
         self.states[node] = state
-        dots.on_minted(KEY, dot, state, True)
+        dots.on_minted(KEY, dot, state)
         return Written(MAC + version.clock_of(delta)), delta
 
     def receive(self, node, state):

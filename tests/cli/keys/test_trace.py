@@ -20,8 +20,8 @@ def test_traced_get_shows_owners_and_prints_value(dr: Command, carts: Threaded) 
 
 def test_trace_is_included_in_json_output(dr: Command) -> None:
     done = dr("put", "traced", "v", "--trace", "--json")
-    assert done.json["traces"][0]["operation"] == "put" and done.err == ""
-    assert dr("delete", "traced", "--trace", "--json").json["traces"][0]["operation"] == "delete"
+    assert [one["operation"] for one in done.json["traces"]] == ["clock", "put"] and done.err == ""
+    assert dr("delete", "traced", "--trace", "--json").json["traces"][1]["operation"] == "delete"
     assert "traces" not in dr("get", "traced", "--json").json
 
 

@@ -11,6 +11,7 @@ from dynamo_ray.core.settings import Settings, Times
 from dynamo_ray.core.tombstones.backed_up import BackedUp
 from dynamo_ray.core.versions.merge import merge_all
 from dynamo_ray.process import runtime
+from tests.core.histories import read_of
 from tests.server.node.erasing import files_with, pass_hours, snapshot_all
 from tests.support.loopback import Loopback, run
 
@@ -21,9 +22,10 @@ SETTINGS = Settings(partitions=1, times=Times(snapshot_s=1e9))
 
 
 def mint(cluster, name, value, ttl_ms=0):
-    """Apply a resent put without a context at one node, and return that node's state."""
+    """Apply a resent put that replaces all at one node, and return that node's state."""
     server, put_id = cluster.nodes[name], (value or b"").ljust(16)[:16]
-    message = Mint([KEY], [0], [value], [None], [put_id], [ttl_ms], again=True)
+    context = read_of(server.node.replica.maps[0].get(KEY))
+    message = Mint([KEY], [0], [value], [context], [2 * put_id], [ttl_ms], again=True)
     server.perform(server.node.replica.on_mint(None, message, runtime.wall_ms())[:1])
     return server.node.replica.maps[0][KEY]
 

@@ -57,8 +57,8 @@ def test_each_request_is_timed_once_by_its_kind(
     took = [counts_of(node["dynamo_node_request_seconds"]) for node in nodes]
     total = {kind: sum(one.get(kind, 0) for one in took) for kind in ("mint", "merge", "fetch")}
     # The last requests may still be in flight when the client has its answer, and a slow node
-    # causes a second mint.
-    assert 10 <= total["mint"] <= 13 and 10 <= total["merge"] <= 26 and 40 <= total["fetch"] <= 60
+    # causes a second mint. Each put begins with a fetch.
+    assert 10 <= total["mint"] <= 13 and 10 <= total["merge"] <= 26 and 60 <= total["fetch"] <= 90
     assert any("operate" in one for one in took) and any("vote" in one for one in took)
     fsyncs = [counts_of(node["dynamo_fsync_seconds"]) for node in nodes]
     assert all(one["exact"] for one in fsyncs)

@@ -209,7 +209,7 @@ def test_history_with_hedged_puts_passes_all_checkers(tmp_path, seed) -> None:
 def test_context_of_a_put_may_gain_a_duplicate_but_no_unseen_put(value, is_sound) -> None:
     def token(*dots):
         clock = encode_clock(reduce(Clock.with_dot, dots, Clock()))
-        return bytes(CLOCK_AT) + with_mark(clock, mark_of(b"", b"1" * 16, True))
+        return bytes(CLOCK_AT) + with_mark(clock, mark_of(b"", b"1" * 16))
 
     first, other, own = dot("a", 1), dot("b", 1), dot("b", 2)
     history = History()
