@@ -402,6 +402,9 @@ bool take_clocks(const Coordinator *coord, Group *group);
 /* Process an owner's Fetched. The reader is positioned after the message's kind. */
 int on_fetched(Coordinator *coord, Group *group, uint32_t owner, Reader *reader, Slice payload);
 
+/* Replace the rows' states by those that the client may see. */
+int hide_expired(const Coordinator *coord, Pending *req);
+
 /* Return whether a group that has all its replies must repair a copy without delay. */
 bool needs_repair_now(Coordinator *coord, const Group *group);
 
