@@ -287,7 +287,9 @@ def test_put_from_a_frozen_machine_keeps_its_lifetime_or_fails(native, frozen_s,
 
 
 @BOTH
-@pytest.mark.parametrize(("write", "held_s"), [("batch", 1.5), ("shared", 1.5), ("update", 2.3)])
+@pytest.mark.parametrize(
+    ("write", "held_s"), [("put", 1.5), ("batch", 1.5), ("shared", 1.5), ("update", 2.3)]
+)
 def test_slow_or_resent_put_with_a_ttl_succeeds(native, write, held_s):
     with site(native, coordinators=1, suspect_s=30.0) as at:
         program = at.program("program")
@@ -297,6 +299,9 @@ def test_slow_or_resent_put_with_a_ttl_succeeds(native, write, held_s):
             if write == "update":  # its read is not held up, and its put times out once
                 return await client.update("k", lambda _: pause(loop) or b"v", ttl_s=60)
             pause(loop)
+            if write == "batch":  # with contexts, because the pause would end during a read
+                values, contexts = {"other": b"v", "k": b"v"}, {"other": b"", "k": b""}
+                return await client.put_many(values, contexts=contexts, ttl_s=60)
             return await WRITES[write](client, None, 60)
 
         def pause(loop):
@@ -476,7 +481,7 @@ GUARDS = {
     ),
     "a put that is older than its call fails": (
         lambda patch: patch.setattr(client_call, "without_misdated", lambda reply, _: reply),
-        lambda _: test_put_from_a_frozen_machine_keeps_its_lifetime_or_fails(True, 25, "put"),
+        lambda _: test_put_from_a_frozen_machine_keeps_its_lifetime_or_fails(True, 25, "context"),
     ),
     "pings reveal a freeze": (
         without(TimeDriver, "on_heard"),

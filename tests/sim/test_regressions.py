@@ -7,6 +7,7 @@ import pytest
 from dynamo_ray.core.messages.messages import Code, Merge, Mint
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
+from dynamo_ray.core.versions.mint import CONCURRENT
 from dynamo_ray.server.node.storage import NodeStorage
 from dynamo_ray.sim.faults.schedule import Fault
 from dynamo_ray.sim.network import LinkQuality
@@ -1074,7 +1075,7 @@ def test_retried_put_is_not_acknowledged_by_a_node_that_no_longer_holds_its_vers
     """
     settings = Settings(partitions=1)
     stand_in, other = (_replica(name, settings) for name in (b"stand-in", b"other..."))
-    put = Mint([b"k"], [0], [b"v1"], [None], [b"put id of 16 byt"], [0], b"an owner")
+    put = Mint([b"k"], [0], [b"v1"], [CONCURRENT], [b"put id of 16 byt"], [0], b"an owner")
     stand_in.on_mint("c1", put, 1000)
     stand_in.on_persisted(1)
     stand_in.on_tick(2000, frozenset())
@@ -1082,7 +1083,7 @@ def test_retried_put_is_not_acknowledged_by_a_node_that_no_longer_holds_its_vers
     stand_in.on_persisted(2)
     assert stand_in.maps == [{}]
 
-    mint = Mint([b"k"], [0], [b"v2"], [None], [b"another of 16 by"], [0])
+    mint = Mint([b"k"], [0], [b"v2"], [CONCURRENT], [b"another of 16 by"], [0])
     branch = other.on_mint("c1", mint, 1000)[-1].message.states[0]
     stand_in.on_merge("c1", Merge([b"k"], [0], [branch], b"an owner"))
     reply = stand_in.on_mint("c2", put, 3000)[-1]

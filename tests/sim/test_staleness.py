@@ -42,6 +42,7 @@ class Probing:
         names = (b"key %d" % at for at in count())
         late_keys = (key for key in names if "n3" in self.cluster.owners(key)[1:])
         self._keys = list(islice(late_keys, KEYS))
+        self._contexts = dict.fromkeys(self._keys, b"")
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -80,9 +81,9 @@ class Probing:
     def probe(self, turn: int, into: Probes) -> None:
         """Run one put and one get, and record each owner's reply so that any R can be evaluated."""
         key, put_id = self._keys[turn % KEYS], turn.to_bytes(16, "big")
-        put = ClientPut([key], [b"%d" % turn], [None], [put_id], [0])
+        put = ClientPut([key], [b"%d" % turn], [self._contexts[key]], [put_id], [0])
         began = self.world.now
-        writing = self._ask(0, put)
+        writing = self._ask(0, put, lambda reply: self._contexts.update({key: reply.contexts[0]}))
         self.world.run(self._chance.random() * 1.5 * LATE_MS / 1000)
         later_ms = (self.world.now - began) * 1000
         reading = self._ask(1, ClientGet([key]))
@@ -91,14 +92,12 @@ class Probing:
         copies = self._calls(writing, 0.0, ("mint", "merge"))
         into.add(copies, self._calls(reading, later_ms, ("fetch",)))
 
-    def _ask(self, number: int, message: Any) -> TraceRecorder:
+    def _ask(self, number: int, message: Any, on_reply=lambda reply: None) -> TraceRecorder:
         host = self.cluster.coordinators[number]
         assert host.server is not None
         now = host.call_inside(runtime.monotonic)
         steps = TraceRecorder(now)
-        host.call_inside(
-            host.server.ordinary.ask, message, now + 1.0, lambda reply: None, None, steps
-        )
+        host.call_inside(host.server.ordinary.ask, message, now + 1.0, on_reply, None, steps)
         return steps
 
     def _calls(

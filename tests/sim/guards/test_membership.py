@@ -421,7 +421,8 @@ GUARDS = (
         "synced-transfer",
         "a source keeps its copy until the target confirms that it has taken over",
         confirmation_not_awaited,
-        replace(MOVING, newcomers=2),
+        # The clients end before the replacement serves, which may be before the copy reaches it.
+        replace(MOVING, newcomers=2, operations=10),
         target_is_replaced_after_the_commit,
         ("nothing_lost",),
     ),
