@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from dynamo_ray.client.results import CONCURRENT
 from dynamo_ray.core.membership.ring import partition_of
-from dynamo_ray.core.messages.messages import Minted
+from dynamo_ray.core.messages.messages import Mint, Minted
 from dynamo_ray.sim.checkers.history import UNRECORDED
 from dynamo_ray.sim.workloads.recorded_calls import RecordedCalls
 
@@ -84,25 +84,36 @@ def an_update(callers, call):
     a_value(callers, call, CONCURRENT)
 
 
-def a_value_that_the_first_owner_lacks(callers, call):
-    a_value(callers, call)
-    shared = callers[0].shared
-    for key in shared.keys:
-        node = shared.cluster.owners(key)[0]
-        shared.cluster.node(node).call_inside(shared.table(node, key).pop, key)
-
-
-def a_hidden_duplicate(callers, call):
-    """Make a put that is minted twice, and let two callers replace it by its returned context."""
-    first, cluster = callers[0], callers[0].shared.cluster
+def stall_once(cluster, kind):
+    """Hold the next message of this kind, and all behind it, until the put has been hedged."""
 
     def stall(sender, receiver, frame):
-        if frame.kind == Minted.KIND:
+        if frame.kind == kind:
             cluster.on_message = None
             cluster.network.cut(sender, receiver)
             cluster.world.after(0.2, None, cluster.network.heal, sender, receiver)
 
     cluster.on_message = stall
+
+
+def a_value_that_the_first_owner_lacks(callers, call):
+    """Let another owner mint the value. Return the last step, which anti-entropy would undo."""
+    shared = callers[0].shared
+    stall_once(shared.cluster, Mint.KIND)
+    a_value(callers, call)
+
+    def drop():
+        for key in shared.keys:
+            node = shared.cluster.node(shared.cluster.owners(key)[0])
+            assert node.id not in node.call_inside(shared.table(node.name, key).pop, key)
+
+    return drop
+
+
+def a_hidden_duplicate(callers, call):
+    """Make a put that is minted twice, and let two callers replace it by its returned context."""
+    first, cluster = callers[0], callers[0].shared.cluster
+    stall_once(cluster, Minted.KIND)
     call(first, first.put())
     old = first.context
     for caller in callers[:2]:

@@ -206,9 +206,11 @@ class Case:
             self._call(caller, caller.client.put(UNRECORDED + b"other", b"v"))
             self.world.run(0.07)
         self.first_callers, self.moment = {self.callers[0].name}, None
-        self.scenario.prepare(self.callers, self._call)
+        last_step = self.scenario.prepare(self.callers, self._call)
         self._settle()
         self.world.run(1)
+        if last_step:
+            last_step()
 
     def _connect(self, number):
         worker = Worker(self.cluster, f"app{number + 1}")

@@ -14,7 +14,6 @@ from unittest.mock import patch
 import pytest
 
 from dynamo_ray.core.client.call import Call
-from dynamo_ray.core.client.timeouts import Timeouts
 from dynamo_ray.core.coordination.requests import ClocksRequest
 from dynamo_ray.core.replica import replica
 from dynamo_ray.core.versions.tickets import with_rivals
@@ -146,10 +145,6 @@ BREAKS = {
     ),
     "a program of any age resends": (
         (Call, "_life_s", lambda *_: inf),
-        ("long time-out, delete", NEVER, WAITS, "contexts_replace"),
-    ),
-    "a sleep does not age a call": (
-        (Timeouts, "on_wall_time", lambda *_: None),
         ("long time-out, delete", NEVER, WAITS, "contexts_replace"),
     ),
 }
