@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from dynamo_ray.client.results import CONCURRENT
 from dynamo_ray.core.membership.membership import View, view_from
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.encoding import to_fields
@@ -265,7 +266,7 @@ def test_overloaded_coordinator_refuses_quickly(tmp_path: Path, timeout_s: float
             clients = [await cluster.connect() for _ in range(12)]
             late = await cluster.connect()
             hanging = [
-                asyncio.ensure_future(one.put(f"key:{i}", b"x", timeout_s=3))
+                asyncio.ensure_future(one.put(f"key:{i}", b"x", CONCURRENT, timeout_s=3))
                 for i, one in enumerate(clients)
             ]
             coordinator = cluster.coordinators["c1"]

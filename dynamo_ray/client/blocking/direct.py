@@ -150,7 +150,8 @@ class DirectCalls:
         began = runtime.monotonic()
         if (read := self._send_one(read_of(row), options, False)) is None:
             return None
-        row, options = after_read(row, read), left_of(options, runtime.monotonic() - began)
+        row = after_read(row, read)
+        options = left_of(options, runtime.monotonic() - began, self.requests.settings)
         if (result := self._send_one(row, options, False)) is None:
             result = self.background.run(self.requests.put_in_loop(row, options), self.user)
         return result_after(read, result)

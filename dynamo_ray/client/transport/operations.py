@@ -89,7 +89,6 @@ class OperationKind(ABC):
         self._batches: dict[tuple[object, ...], list[Batch]] = {}
         self._last: tuple[Hashable, BatchOptions, Batch] | None = None  # saves hashing the options
         self.timer, self.ends_at, self.unsent = traffic.timer, traffic.ends_at, traffic.unsent
-        self.begin_burst, self.end_burst = traffic.begin_burst, traffic.end_burst
 
     @abstractmethod
     def message(self, columns: Columns, options: BatchOptions) -> Any: ...
@@ -165,10 +164,16 @@ class OperationKind(ABC):
     @property
     def is_used(self) -> bool:
         traffic = self._traffic
-        if traffic.bursts or (traffic.channels.routes_by_key and traffic.is_busy):
+        if traffic.channels.routes_by_key and traffic.is_busy:
             return True
         sender = traffic.single_sender
         return sender is not None and sender.waiting > 0
+
+    def begin_burst(self) -> None:
+        self._traffic.begin_burst()
+
+    def end_burst(self) -> None:
+        self._traffic.end_burst()
 
     def room_for(
         self, columns: Columns, timeout_s: float, on_room: Callable[[], None]
@@ -385,6 +390,19 @@ class ClockOperations(OperationKind):
     """
 
     is_write = False
+    bursts = 0  # answered batches whose callers are about to write
+
+    @property
+    def is_used(self) -> bool:
+        return self._traffic.bursts > 0 or super().is_used  # the callers of a batch stay together
+
+    def begin_burst(self) -> None:
+        self.bursts += 1
+        super().begin_burst()
+
+    def end_burst(self) -> None:
+        self.bursts -= 1
+        super().end_burst()
 
     def message(self, columns: Columns, options: BatchOptions) -> ClientClocks:
         return ClientClocks(columns[0], options.request)
@@ -414,6 +432,10 @@ class PutOperations(OperationKind):
         super().__init__(traffic, driver)
         self.clocks = clocks
 
+    @property
+    def is_used(self) -> bool:
+        return self.clocks.bursts > 0 or super().is_used
+
     async def one(self, row: Row, options: BatchOptions, client: Hashable = None) -> Any:
         """Send a put without a context."""
         self.check(row)
@@ -421,7 +443,8 @@ class PutOperations(OperationKind):
         read = await (
             self._submit(first, options) or self.clocks.add((*first, row[1]), options, client)
         )
-        row, options = after_read(row, read), left_of(options, self.timer.now() - began)
+        row = after_read(row, read)
+        options = left_of(options, self.timer.now() - began, self._settings)
         result = await (self._submit(row, options) or self.add(row, options, client, True))
         return result_after(read, result)
 
@@ -449,7 +472,8 @@ class PutOperations(OperationKind):
             traffic.hold(-held)
         timeout_s = options.timeout_s
         if traffic.loop.time() >= self.ends_at(traffic.timeouts.since(since, timeout_s), timeout_s):
-            return [no_time_left() if type(one) is tuple else one for one in results]
+            error = partial(no_time_left, options, self._settings)
+            return [error() if type(one) is tuple else one for one in results]
         rows, reads = list(range(len(keys))), results
         if types_of(results) != {tuple}:  # a put whose read has failed is not sent
             rows = [row for row in rows if type(results[row]) is tuple]

@@ -10,6 +10,7 @@ from dynamo_ray.client.arguments import Columns, Row
 from dynamo_ray.client.results import as_degraded
 from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.core.client.timeouts import DefaultTimeout
+from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import DynamoError, OperationTimeoutError
 
 # The result of a read of a clock: the ticket or None, the context, and whether it is degraded.
@@ -32,17 +33,18 @@ def after_reads(puts: Columns, reads: list[Read]) -> Columns:
     return keys, values, [read[1] for read in reads], ids, ttls_ms
 
 
-def left_of(options: BatchOptions, took_s: float) -> BatchOptions:
+def left_of(options: BatchOptions, took_s: float, settings: Settings) -> BatchOptions:
     """Return the options of a put whose read took `took_s`. A default timeout begins again."""
     if type(options.timeout_s) is DefaultTimeout:
         return options
     if took_s >= options.timeout_s:
-        raise no_time_left()
+        raise no_time_left(options, settings)
     return options._replace(timeout_s=options.timeout_s - took_s)
 
 
-def no_time_left() -> OperationTimeoutError:
-    return OperationTimeoutError(0, 0, False, "timed out in the read that precedes the write")
+def no_time_left(options: BatchOptions, settings: Settings) -> OperationTimeoutError:
+    text = "timed out in the read that precedes the write"
+    return OperationTimeoutError(options.request.quorum or settings.w, 0, False, text)
 
 
 def result_after(read: Read, result: Any) -> Any:

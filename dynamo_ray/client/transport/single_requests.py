@@ -20,6 +20,7 @@ from dynamo_ray.client.transport.operations import OperationKind, PutOperations
 from dynamo_ray.core.client.attempts import MAX_PATIENCE_S, MIN_PATIENCE_S
 from dynamo_ray.core.messages.exact import ClientExact, Operate
 from dynamo_ray.core.messages.messages import ClientClocks, ClientGet, ClientPut
+from dynamo_ray.core.settings import Settings
 from dynamo_ray.native import module
 from dynamo_ray.process import runtime
 from dynamo_ray.wire.connections import Connection
@@ -64,6 +65,10 @@ class SingleRequests:
         if self._compiled is not None:
             traffic.on_busy = self._on_busy
             traffic.session.on_lost = self._on_lost
+
+    @property
+    def settings(self) -> Settings:
+        return self._traffic.session.settings
 
     async def put_in_loop(self, row: Row, options: BatchOptions) -> Any:
         """Send a blocking caller's put, whose thread has lost the socket since the put's read."""

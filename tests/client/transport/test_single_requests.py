@@ -385,8 +385,9 @@ def test_first_of_many_concurrent_puts_is_sent_alone_and_the_rest_in_one_batch()
             one.answer = lambda message: PutDone([b"context"] * len(message.keys))
             for _ in range(20):
                 await asyncio.gather(*(client.put(b"%d" % i, b"value") for i in range(50)))
-            sizes = [len(message.keys) for message in one.asked]
-            assert sizes == [1, 49] * 20
+            assert [len(message.keys) for message in one.reads[1:]] == [1, 49] * 20
+            assert {len(message.keys) for message in one.asked} <= {1, 49, 50}
+            assert len(one.asked) <= 40, "the writes of two reads may share a request"
 
     run_scenario(scenario)
 
@@ -406,8 +407,8 @@ def test_puts_of_concurrent_tasks_stay_batched_when_each_task_puts_repeatedly(
 
             callers = [keep_putting(b"%d" % i) for i in range(10)]
             await asyncio.gather(client.put(b"first", b"value"), *callers)
-            for sent in one.asked, one.reads[1:]:
-                assert [len(message.keys) for message in sent] == [1] + [10] * 5
+            assert [len(message.keys) for message in one.reads[1:]] == [1] + [10] * 5
+            assert [len(message.keys) for message in one.asked] in ([1] + [10] * 5, [11] + [10] * 4)
             assert (client._shared.single_requests.sender is not None) == is_fast
 
     run_scenario(scenario)
