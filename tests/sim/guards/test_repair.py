@@ -109,7 +109,7 @@ GUARDS = (
         "level-triggered",
         "hinted handoff is retried periodically, not only when an owner returns",
         edge_triggered,
-        ONE_COPY,
+        replace(ONE_COPY, operations=14),  # the disk stays full only while the clients work
         disk_is_full_after_a_restart,
         ("copies_equal",),
     ),
