@@ -156,7 +156,7 @@ def changed_state_reaped(patch: Patch) -> None:
             return original(self, to, message, *more)
 
     original = local_steps.reap
-    patch.setattr(repair_requests, "reap", collector)
+    patch.setattr(repair_requests, "reap", reap)
 
 
 def unreachable_nodes_not_asked(patch: Patch) -> None:
