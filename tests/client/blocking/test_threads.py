@@ -56,7 +56,7 @@ class Threads:
 
     def put(self, *keys):
         """Start a put of each key in turn, so that the first one's thread reads the socket."""
-        return {key: self.start(self.setup.client.put, key, b"") for key in keys}
+        return {key: self.start(self.setup.client.put, key, b"", b"seen") for key in keys}
 
     def frame(self, key, reply=None):
         reply = reply or PutDone([key])

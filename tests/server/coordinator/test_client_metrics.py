@@ -7,6 +7,7 @@ import pytest
 
 import dynamo_ray
 from dynamo_ray.core.messages.messages import (
+    ClientClocks,
     ClientGet,
     Code,
     Failure,
@@ -57,6 +58,12 @@ def test_request_not_from_a_client_is_answered_but_not_counted() -> None:
     answers, replies = ClientMetrics(), list[Any]()
     answers.instrument(Mint([], [], [], [], [], []), 0.0, replies.append)(SHUTTING_DOWN)
     assert replies == [SHUTTING_DOWN] and not counted(answers.metrics(None))
+
+
+def test_read_of_a_clock_counts_only_if_it_fails_and_then_as_a_put_that_was_not_applied():
+    answers, reply = ClientMetrics(), GetDone([None] * 2, [b""] * 2, False, (UNSURE,))
+    answers.instrument(ClientClocks((b"a", b"b")), 0.0, id)(reply)
+    assert counted(answers.metrics(None)) == {("put", "failed"): 1}
 
 
 def test_failure_counters_are_exported_as_zero_before_any_failure() -> None:
