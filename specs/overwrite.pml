@@ -8,12 +8,13 @@
  * The protocol:
  *  1. The put reads what two owners have seen. An owner that doubts its copy does not count. Each
  *     answer has a ticket: an issuer, which is one run of that node, and a number that only grows.
- *  2. If one answer has all that the others have, apart from what its own node has minted since,
- *     it is the put's context, and its ticket is the put's. Otherwise the context is the union.
+ *  2. The first owner is asked again if its answer lacks something. An answer that has all is the
+ *     put's context, and its ticket is the put's. Without one, the context is the union.
  *  3. Any node mints the put. Its rivals are the live versions there that it has not seen, and
  *     whose tickets have the same issuer. It replaces its context and the rivals. If no other
  *     version is left, it also replaces all that the minter has seen.
- *  4. If a rival has a higher ticket, the put is overtaken, and the minter's copy takes its place.
+ *  4. If a rival has a higher ticket, and the put's context is replaced already, the put is
+ *     overtaken. The minter's copy then takes its place.
  *  5. The put returns once two owners have the result.
  *
  * The history: two owners have acknowledged OLD. In a healthy cluster, three programs overwrite the
@@ -40,7 +41,6 @@ mtype story;
 
 typedef Copy { byte seen; byte live };
 Copy at[4];
-byte minted_by[4];
 byte run_of[3], issued[3]; /* each owner's issuer, and its last number */
 byte doubter = NOBODY;     /* the owner that has lost its disk, until it has copied the others */
 
@@ -52,6 +52,7 @@ hidden byte unseen, rivals, higher, q;
 
 /* A version stays live if both copies hold it, or if one does and the other has not seen it. */
 #define LIVE(a, b) ((a.live & b.live) | (a.live & ~b.seen) | (b.live & ~a.seen))
+#define IS_REPLACED(versions, a) (!((versions) & (a.live | ~a.seen)))
 #define IS_SINGLE(versions) (!((versions) & ((versions) - 1)))
 
 inline merge(into, from) { into.live = LIVE(into, from); into.seen = into.seen | from.seen }
@@ -64,12 +65,10 @@ inline first(owner) { if :: story == HEALTHY -> owner = 0 :: else -> any(owner) 
 #else
 #define COUNTS(owner) (doubter != owner)
 #endif
-#if defined(BROKEN_ANY_ANSWER_WILL_DO)
+#ifdef BROKEN_ANY_ANSWER_WILL_DO
 #define HAS_SEEN_ALL(answer) true
-#elif defined(BROKEN_OWN_LATER_PUTS_COUNT)
-#define HAS_SEEN_ALL(answer) (answer.seen == has_read[p])
 #else
-#define HAS_SEEN_ALL(answer) (!(has_read[p] & ~answer.seen & ~minted_by[answer.node]))
+#define HAS_SEEN_ALL(answer) (answer.seen == has_read[p])
 #endif
 #ifdef BROKEN_ANY_ISSUER
 #define IS_RIVAL(p, q) (issuer[p] != NOBODY && issuer[q] != NOBODY)
@@ -103,7 +102,7 @@ inline mint(p, version, node, sent) {
 #endif
         if
         :: (at[node].live & ALL_OF(p)) -> merge(sent, at[node]) /* a retry */
-        :: !(at[node].live & ALL_OF(p)) && higher && !(context[p] & ~at[node].seen) ->
+        :: !(at[node].live & ALL_OF(p)) && higher && IS_REPLACED(context[p], at[node]) ->
             assert(!(higher & earlier[p]));
 #ifndef BROKEN_OVERTAKER_NOT_STORED
             merge(sent, at[node])
@@ -116,7 +115,7 @@ inline mint(p, version, node, sent) {
             /* It replaces no edit that it has not read, and nothing that began after it returned. */
             assert(!(sent.seen & EDIT & ~has_read[p]));
             for (q : 0 .. 2) { assert(!(earlier[q] & PUT(p)) || !(sent.seen & PUT(q))) }
-            merge(at[node], sent); minted_by[node] = minted_by[node] | version
+            merge(at[node], sent)
         fi
     }
 }
@@ -133,8 +132,11 @@ proctype program(byte p) {
     Copy sent;
     byte a, b;
     atomic { earlier[p] = returned; first(one.node); COUNTS(one.node) -> ask(one) }
+    atomic { another(other.node, one.node); COUNTS(other.node) -> ask(other) }
     atomic {
-        another(other.node, one.node); COUNTS(other.node) -> ask(other);
+#ifndef BROKEN_NOT_ASKED_AGAIN
+        if :: !HAS_SEEN_ALL(one) && COUNTS(one.node) -> ask(one) :: else fi;
+#endif
         if
         :: HAS_SEEN_ALL(one) -> take(one)
         :: HAS_SEEN_ALL(other) && !(story == HEALTHY && HAS_SEEN_ALL(one)) -> take(other)
@@ -160,7 +162,7 @@ proctype editor() {
     byte a;
     atomic { any(a); sent.seen = at[a].seen | EDIT; sent.live = EDIT; a = 0 }
     atomic {
-        any(a); merge(at[a], sent); minted_by[a] = minted_by[a] | EDIT;
+        any(a); merge(at[a], sent);
         a = 0; sent.seen = 0; sent.live = 0
     }
 }
@@ -175,7 +177,7 @@ proctype restart() {
         :: true
         /* A write that is under way must not lose one of its two copies. */
         :: !(at[0].seen & ~returned) ->
-            at[0].seen = 0; at[0].live = 0; minted_by[0] = 0; doubter = 0
+            at[0].seen = 0; at[0].live = 0; doubter = 0
         fi
     }
     atomic {

@@ -11,6 +11,7 @@ from typing import Any
 
 from dynamo_ray.core.client.attempts import Reason
 from dynamo_ray.core.client.call import Call
+from dynamo_ray.core.coordination.clock_read import ClockRead
 from dynamo_ray.core.coordination.coordinator import Coordinator
 from dynamo_ray.core.coordination.exact_requests import ExactRequests
 from dynamo_ray.core.coordination.get import Get
@@ -27,7 +28,7 @@ COORDINATOR_WAYS = (
     *("stand-in", "needed copy", "reassigned stand-in", "deferred copy", "skipped owner"),
     *("marked version", "late copies"),
     *("reroute", "split", "restart", "removed owner"),
-    *("read at stand-ins", "values after digest", "delayed repair"),
+    *("read at stand-ins", "values after digest", "newer clock", "delayed repair"),
     *("exact hedge", "overdue proposer", "next proposer", "exact reroute", "another pass"),
     "read at proposer",
 )
@@ -82,6 +83,7 @@ SENDERS: tuple[tuple[type, str, Way], ...] = (
     (Get, "on_removed", "removed owner"),
     (Get, "_fetch_from_stand_ins", "read at stand-ins"),
     (Get, "_resolve_digests", "values after digest"),
+    (ClockRead, "_check", "newer clock"),
     (Coordinator, "_without_recent_repairs", FIRST),
 )
 # These know better than the methods that they call.

@@ -150,12 +150,12 @@ def test_racing_puts_stay_on_the_fast_path_and_leave_one_value(clock, order, is_
 @pytest.mark.parametrize("quorum", [1, 2, 3])
 @pytest.mark.parametrize("order", [*permutations(range(3))])
 @pytest.mark.parametrize("newer", [None, "own", "other"])
-def test_minter_that_lacks_the_write_of_another_node_is_left_to_python(clock, quorum, order, newer):
+def test_minter_that_lacks_a_write_is_left_to_python(clock, quorum, order, newer):
     writer = OWNERS[0] + bytes(22) if newer == "own" else C1.writer
     old = state(version(B1, b"old"))
     new = state(version(Dot(writer, 1), b"new"), also_seen=[B1]) if newer else old
     heard = order[: max(quorum, order.index(0) + 1)]
-    is_behind = newer == "other" and 1 in heard
+    is_behind = newer is not None and 1 in heard
 
     def scenario(cluster):
         for owner, held in zip(OWNERS, (old, new, None), strict=True):
@@ -163,6 +163,9 @@ def test_minter_that_lacks_the_write_of_another_node_is_left_to_python(clock, qu
         send(cluster, replace(CLOCKS, options=RequestOptions(quorum, False)))
         for count, at in enumerate(order, 1):
             deliver_to(cluster, OWNERS[at])
+            if is_behind and count == len(heard):
+                assert not cluster.answers
+                deliver_to(cluster, OWNERS[0])
             assert len(cluster.answers) == (count >= len(heard))
         assert cluster.answers[0][1].macs[0][18:] == clock_of(new if is_behind else old)
         assert not cluster.waiting and not cluster.server.in_flight

@@ -6,7 +6,8 @@ the put. With fewer it is degraded, and an absent key is then no error, because 
 The put's context is the answer of one node that has seen all that the others have, and the put gets
 that node's ticket (core/versions/tickets.py). If there is no such node, the context is the join of
 all answers, and the put has no ticket. Racing puts need tickets of the same node, so the read also
-waits for the owner that will mint, until that is late.
+waits for the owner that will mint, until that is late. If the others show a write that its answer
+lacks, it may have minted that since, so it is asked once more.
 
 A healthy read runs in C (native/coordinator/clocks.c).
 """
@@ -25,12 +26,18 @@ class ClockRead(Get):
         super().__init__(fetch, route, w, strict)
         self._fetch = fetch
         self.minter = minter
-        self._is_minter_late = False
+        self._is_minter_late = self._is_asked_again = False
         self._tickets: dict[bytes, bytes] = {}  # each node's first
 
     def on_fetched(self, node: bytes, fetched: Fetched) -> list[OperationEffect]:
-        if fetched.ticket:
-            self._tickets.setdefault(node, fetched.ticket)
+        if self._is_asked_again and node not in self._pending:
+            return []  # it may show yet newer writes
+        if node in self._answers and node in self._pending:
+            if not (fetched.complete and fetched.ticket):
+                return self.on_failure(node)
+            del self._answers[node]
+        if fetched.ticket and node not in self._answers:
+            self._tickets[node] = fetched.ticket
         return super().on_fetched(node, fetched)
 
     def on_late(self, node: bytes) -> list[OperationEffect]:
@@ -40,6 +47,26 @@ class ClockRead(Get):
     def on_removed(self, nodes: frozenset[bytes]) -> list[OperationEffect]:
         self._tickets = {node: one for node, one in self._tickets.items() if node not in nodes}
         return super().on_removed(nodes)
+
+    def check_invariants(self) -> None:
+        if self.minter in self._pending & self._counted:
+            assert self._is_asked_again and not self.answered, "the minter is pending in vain"
+        else:
+            super().check_invariants()
+
+    def _check(self) -> list[OperationEffect]:
+        if self.closed or self._is_asked_again or self._is_waiting() or not self._is_minter_stale():
+            return super()._check()
+        self._is_asked_again = True
+        self._pending.clear()
+        self._not_awaited.clear()
+        return self._fetch_from(self.minter)
+
+    def _is_minter_stale(self) -> bool:
+        if self._is_minter_late or self.minter not in self._counted or len(self._counted) < self._r:
+            return False
+        own = self._answers[self.minter]
+        return not all(map(has_seen_all, own, merge_columns(self._of_owners()), strict=True))
 
     def _is_waiting(self) -> bool:
         awaits_minter = (
@@ -61,9 +88,8 @@ class ClockRead(Get):
         for node in filter(self._tickets.__contains__, nodes):
             if None not in tickets:
                 break
-            whole = node if node in self._counted else None
             offers = zip(self._answers[node], tickets_from(self._tickets[node], count), strict=True)
             for row, (clock, ticket) in enumerate(offers):
-                if tickets[row] is None and has_seen_all(clock, joined[row], whole):
+                if tickets[row] is None and has_seen_all(clock, joined[row]):
                     clocks[row], tickets[row] = clock, ticket
         return [Done(GetOutcome(clocks, degraded, (), tickets))]

@@ -38,18 +38,14 @@ def tickets_from(first: bytes, count: int) -> list[bytes]:
     return [number.to_bytes(len(first)) for number in range(start, start + count)]
 
 
-def has_seen_all(own: bytes | None, joined: bytes | None, node: bytes | None) -> bool:
+def has_seen_all(own: bytes | None, joined: bytes | None) -> bool:
     """Return whether the clock that a node has sent can stand for the clocks of all, `joined`.
 
-    If `node` is its id, it has lost no write. Its own dots that it lacks are then later ones, which
-    began before the read ended. Marks are no writes, and reach every owner anyway.
+    Marks are no writes, and reach every owner anyway.
     """
     if own == joined:
         return True
     others = without_marks(decode_clock(joined or own or b""))
-    if node is not None:
-        vector = {one: n for one, n in others.vector.items() if not one.startswith(node)}
-        others = Clock(vector, frozenset(x for x in others.beyond if not x.writer.startswith(node)))
     return (decode_clock(own) if own else Clock()).includes(others)
 
 

@@ -20,14 +20,14 @@ static Reader clocks_of(const Group *group, uint32_t owner) {
 }
 
 /* See `has_seen_all` in core/versions/tickets.py. Either clock may be absent. */
-static bool has_seen_all(Slice own, Slice other, const uint8_t *node) {
+static bool has_seen_all(Slice own, Slice other) {
     State a, b;
     if (other.ptr == NULL || are_equal(own, other)) return true;
     return parse_state(&a, own.ptr != NULL ? own : (Slice){EMPTY_CLOCK, CLOCK_AT}) &&
-           parse_state(&b, other) && includes(&a, &b, node);
+           parse_state(&b, other) && includes(&a, &b, false);
 }
 
-bool take_clocks(const Coordinator *coord, Group *group) {
+bool take_clocks(Group *group) {
     uint8_t *tickets = allocate_for(group->req, group->count * PUT_ID_SIZE);
     if (tickets == NULL) return false;
     Reader own = clocks_of(group, 0);
@@ -39,12 +39,11 @@ bool take_clocks(const Coordinator *coord, Group *group) {
         write_u64(tickets + PUT_ID_SIZE - 8, read_u64(first + PUT_ID_SIZE - 8) + i);
         row_at(group, i)->put_id = (Slice){tickets, PUT_ID_SIZE};
     }
-    const uint8_t *minter = coord->peers[group->route->nodes[0]].node;
     for (uint32_t owner = 1; owner < group->sent; owner++) {
         if (group->messages[owner].replied_at == 0) continue;
         Reader other = clocks_of(group, owner);
         for (size_t i = 0; i < group->count; i++)
-            if (!has_seen_all(row_at(group, i)->value, read_bytes(&other), minter)) return false;
+            if (!has_seen_all(row_at(group, i)->value, read_bytes(&other))) return false;
     }
     return true;
 }

@@ -395,7 +395,7 @@ PyObject *coord_take_frames(Coordinator *coord, PyObject *const *args, Py_ssize_
 int on_clocks(Group *group, uint32_t owner, Reader *reader, Slice payload);
 
 /* Give a group's rows their clocks and tickets. Returns false if the slow path must continue. */
-bool take_clocks(const Coordinator *coord, Group *group);
+bool take_clocks(Group *group);
 
 /* ---- gets.c: the functions that return an int return the same as `handle_reply` */
 

@@ -101,7 +101,7 @@ static int on_reply(Coordinator *coord, Peer *peer, Call call, size_t fields, Re
     if (awaits_minter && group->counted >= req->quorum) request_timer(coord, ORDINARY);
     bool ok = !is_put(req) || call.owner != 0 || send_merges(coord, group);
     if (ok && group->has_quorum && !had_quorum)
-        ok = (!reads_clocks(req) || take_clocks(coord, group)) && answer(coord, req);
+        ok = (!reads_clocks(req) || take_clocks(group)) && answer(coord, req);
     if (ok && group->replies == group->sent) ok = complete(coord, group);
     if (!ok) { /* the slow path continues the request, including this reply */
         PyErr_Clear();

@@ -154,7 +154,7 @@ static bool meet_rival(Row *row, const State *held, State *replaced) {
     FOR_EACH_VERSION(version, held) {
         if (covers(replaced, version.writer, dot_counter(&version))) continue;
         if (memcmp(put_id_of(&version), ticket, ISSUER_SIZE) != 0) continue;
-        if (held->version_count > 1 || !includes(held, replaced, NULL)) return false;
+        if (held->version_count > 1 || !includes(held, replaced, true)) return false;
         row->is_overtaken = memcmp(put_id_of(&version), ticket, PUT_ID_SIZE) > 0;
         *replaced = *held;
     }

@@ -23,5 +23,5 @@ bool is_droppable(const State *state, int64_t expired_ms) {
 uint64_t replaced_expiry_ms(const State *held, const State *replaced) {
     if (held == NULL) return replaced->writer_count == 0 ? 0 : NO_END;
     uint64_t last = last_expiry_ms(held);
-    return last && includes(held, replaced, NULL) ? last : NO_END;
+    return last && includes(held, replaced, true) ? last : NO_END;
 }

@@ -68,14 +68,10 @@ bool has_replaced_mark(const State *state, const uint8_t *put_id) {
     return mark != NULL && memcmp(mark + SUFFIX_IN_MARK, REPLACED, sizeof REPLACED) == 0;
 }
 
-static bool is_left_out(const uint8_t *writer, const uint8_t *but) {
-    return but != NULL && (read_u64(writer) == 0 || read_u64(writer) == read_u64(but));
-}
-
-bool includes(const State *state, const State *other, const uint8_t *but) {
+bool includes(const State *state, const State *other, bool with_marks) {
     for (size_t i = 0; i < other->writer_count; i++) {
         const uint8_t *writer = writer_at(other, i);
-        if (is_left_out(writer, but)) continue;
+        if (!with_marks && read_u64(writer) == 0) continue;
         size_t index = find_writer(state, writer);
         if (index == state->writer_count) return false;
         if (counter_of(writer_at(state, index)) < counter_of(writer)) return false;
@@ -83,7 +79,7 @@ bool includes(const State *state, const State *other, const uint8_t *but) {
     for (size_t i = 0; i < other->extra_count; i++) {
         const uint8_t *dot = other->extra_dots + i * EXTRA_DOT_SIZE;
         const uint8_t *writer = writer_at(other, read_u32(dot));
-        if (!is_left_out(writer, but) && !covers(state, writer, read_u64(dot + 4))) return false;
+        if (!covers(state, writer, read_u64(dot + 4))) return false;
     }
     return true;
 }

@@ -47,9 +47,8 @@ size_t find_writer(const State *state, const uint8_t *writer);
 /* Return whether the clock covers a dot. */
 bool covers(const State *state, const uint8_t *writer, uint64_t counter);
 
-/* Return whether the clock of `state` covers that of `other`. Unless `but` is NULL, the marks and
- * the dots of the node with that id are left out. */
-bool includes(const State *state, const State *other, const uint8_t *but);
+/* Return whether the clock of `state` covers that of `other`. */
+bool includes(const State *state, const State *other, bool with_marks);
 
 /* Return the latest writer in the version vector that has this prefix, or NULL; see `own_dot`. */
 const uint8_t *own_writer(const State *state, const uint8_t *prefix);

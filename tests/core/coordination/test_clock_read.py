@@ -81,7 +81,11 @@ def test_read_ends_with_w_owners_and_the_minter_in_any_order_and_repairs_nothing
         known = [held[node] for node in heard if held[node]]
         joined = merge_all(known) if known else None
         issuer = next((node for node in sorted(heard) if held[node] == joined), None)
-        assert effects.pop(len(heard) - 1) == done(joined, issuer)
+        end = effects.pop(len(heard) - 1)
+        if held[A] != joined:
+            assert end == [Send(A, FETCH)]
+            end = answer(read, A, held[A])
+        assert end == done(joined, issuer)
         assert not any(effects) and read.closed and read.on_deadline() == []
 
 
@@ -91,19 +95,39 @@ def test_minter_gives_the_ticket_even_if_it_is_not_the_first_owner():
     assert answer(read, C, OLD) == done(OLD, C)
 
 
-@pytest.mark.parametrize("complete", [True, False])
-def test_minter_that_has_lost_nothing_keeps_its_context_beside_its_own_later_write(complete):
-    """The ticket is older than that write, so a context with it would invert their order."""
+def test_minter_is_asked_again_if_it_may_have_minted_since_its_answer():
     read, later = started(), seen(dot("x", 1), dot("a", 1))
-    answer(read, A, OLD, complete=complete)
-    effects = answer(read, B, later) + answer(read, C, OLD)
-    assert effects == (done(OLD, A) if complete else done(later, B))
+    answer(read, A, OLD)
+    assert answer(read, B, later) == [Send(A, FETCH)]
+    assert answer(read, C, seen(dot("x", 1), dot("a", 1), dot("a", 2))) == []
+    effects = read.on_fetched(A, Fetched([later], True, ticket_at(A, 9)))
+    assert effects == [Done(GetOutcome([later], False, (), [ticket_at(A, 9)]))]
+
+
+@pytest.mark.parametrize(
+    "event",
+    [
+        lambda read: answer(read, A, OLD),
+        lambda read: answer(read, A, None, complete=False),
+        lambda read: read.on_late(A),
+        lambda read: read.on_suspected(A),
+        lambda read: read.on_failure(A),
+        lambda read: read.on_deadline(),
+    ],
+)
+def test_context_covers_the_minters_own_write_even_if_the_minter_lacks_it(event):
+    """It lacks one if it has given the partition away, and got it back from a stale owner."""
+    read, lacked = started(), seen(dot("x", 1), dot("a", 1))
+    answer(read, A, OLD)
+    answer(read, B, lacked)
+    assert event(read) == done(lacked, B)
 
 
 def test_each_key_of_a_batch_gets_its_own_context_and_ticket():
     read = started(fetch=Fetch([b"k"] * 4, [7] * 4, only_clocks=True))
     answer(read, A, OLD, OLD, NEW, None)
-    (end,) = answer(read, B, OLD, NEW, BESIDE, None)
+    answer(read, B, OLD, NEW, BESIDE, None)
+    (end,) = answer(read, A, OLD, OLD, NEW, None)
     assert end.outcome.states == [OLD, NEW, BOTH, None]
     assert end.outcome.tickets == [ticket_at(A, 1), ticket_at(B, 2), None, ticket_at(A, 4)]
 
@@ -140,7 +164,8 @@ def test_only_the_lateness_of_the_minter_ends_the_wait_and_only_with_w_owners():
 def test_owner_that_may_have_lost_writes_does_not_count_but_adds_to_the_context():
     read = started()
     assert answer(read, A, OLD) == answer(read, B, NEW, complete=False) == []
-    assert answer(read, C, OLD) == done(NEW, B)
+    assert answer(read, C, OLD) == [Send(A, FETCH)]
+    assert answer(read, A, OLD) == done(NEW, B)
 
 
 def test_removed_owner_is_replaced_together_with_its_ticket():
@@ -209,11 +234,12 @@ def test_client_gets_a_whole_context_and_a_ticket_from_w_owners_not_r(clock):
     assert at.in_flight == at.missed.reads == 0
 
 
-def test_coordinator_neither_repairs_nor_reads_again_after_clocks_have_differed():
+def test_coordinator_repairs_nothing_after_clocks_have_differed():
     at = coordinator()
     first, second, third = ask(at, CLOCKS)
     reply(at, first, fetched(first, None))
-    (end,) = reply(at, second, fetched(second))
+    (again,) = reply(at, second, fetched(second))
+    (end,) = reply(at, again, fetched(again, None))
     assert to_client([end]) == answer_of(OLD, second.node)
     assert reply(at, third, fetched(third, NEW)) == []
     assert not any(at.on_tick(tick / 10, WALL) for tick in range(2, 50)) and at.is_idle
@@ -237,18 +263,6 @@ def test_read_takes_its_ticket_from_the_owner_that_mints_in_place_of_a_slow_one(
     out = [effect for call in calls[::-1] for effect in reply(at, call, fetched(call), now=0.001)]
     assert to_client(out) == answer_of(OLD, OWNERS[1])
     assert [call.node for call in ask(at, put_of(keys=[b"k"]))] == [OWNERS[1]]
-
-
-def test_new_owner_is_not_taken_for_the_minter_whose_slot_it_has():
-    """It has not seen the former owner's later dots, which the context would then leave out."""
-    at, spare = coordinator(), ROUTING.ring.preference(PARTITION)[3]
-    first, second, _ = ask(at, replace(CLOCKS, options=RequestOptions(0, True)))
-    reply(at, first, Refused(Code.OTHER_EPOCH))
-    at.on_ring(ring_with(spare, *OWNERS[1:]), 0.1, WALL)
-    (moved,) = at.on_exchanged(first.node, 0.1, WALL)
-    reply(at, moved, fetched(moved))
-    later = seen(dot("x", 1), dot(chr(first.node[0]), 1))
-    assert to_client(reply(at, second, fetched(second, later))) == answer_of(later, second.node)
 
 
 @pytest.mark.parametrize("again", [False, True])

@@ -91,23 +91,19 @@ def test_node_without_an_incarnation_issues_no_ticket():
 
 
 @pytest.mark.parametrize(
-    "own, joined, node, expected",
+    "own, joined, expected",
     [
-        (None, None, None, True),
-        (seen(A1, B1), seen(A1, B1), None, True),
-        (None, seen(B1), A, False),
-        (seen(B1), seen(B1, B2), A, False),
-        (seen(A1), seen(A1, B2), A, False),
-        (None, seen(A1), A, True),
-        (seen(A1, B1), seen(A1, A3, B1), A, True),
-        (seen(A1), seen(A1, A2), None, False),
-        (seen(A1), with_mark(seen(A1), MARK), None, True),
+        (None, None, True),
+        (seen(A1, B1), seen(A1, B1), True),
+        (None, seen(B1), False),
+        (seen(B1), seen(B1, B2), False),
+        (seen(A1), seen(A1, B2), False),
+        (seen(A1, B1), seen(A1, A3, B1), False),
+        (seen(A1), with_mark(seen(A1), MARK), True),
     ],
 )
-def test_answer_may_lack_only_marks_and_the_later_dots_of_a_node_that_has_lost_nothing(
-    own, joined, node, expected
-):
-    assert has_seen_all(own, joined, node) == expected
+def test_answer_may_lack_only_marks(own, joined, expected):
+    assert has_seen_all(own, joined) == expected
 
 
 # ---- rivals
