@@ -226,3 +226,19 @@ def test_writes_go_on_as_soon_as_owners_hang(tmp_path, hung, timeout_s):
             )
 
     run(scenario())
+
+
+def test_strict_batch_fails_only_the_keys_whose_owners_hang(tmp_path):
+    async def scenario():
+        async with Loopback(tmp_path, 6, 1) as cluster:
+            client, keys = await cluster.connect(), [b"%d" % number for number in range(30)]
+            await client.put_many(dict.fromkeys(keys, b"old"))
+            hung = set(cluster.owners_of(keys[0])[:2])
+            lost = {key for key in keys if hung <= set(cluster.owners_of(key))}
+            for name in hung:
+                cluster.hang(name)
+            with pytest.raises(BatchError) as raised:
+                await client.put_many(dict.fromkeys(keys, b"new"), timeout_s=2, strict=True)
+            assert raised.value.failures.keys() == lost != set(keys)
+
+    run(scenario())

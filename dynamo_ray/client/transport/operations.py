@@ -31,6 +31,7 @@ from dynamo_ray.client.transport.flow_control import FlowControl
 from dynamo_ray.client.transport.reading_first import (
     after_read,
     after_reads,
+    for_reads,
     left_of,
     no_time_left,
     read_of,
@@ -467,7 +468,7 @@ class PutOperations(OperationKind):
         held = size_of(columns[1:2]) if traffic.calls >= EXEMPT_CALLS else 0
         traffic.hold(held)
         try:
-            results = await self._read(keys, contexts, options, since)
+            results = await self._read(keys, contexts, for_reads(options, len(keys)), since)
         finally:
             traffic.hold(-held)
         timeout_s = options.timeout_s

@@ -33,6 +33,17 @@ def after_reads(puts: Columns, reads: list[Read]) -> Columns:
     return keys, values, [read[1] for read in reads], ids, ttls_ms
 
 
+def for_reads(options: BatchOptions, keys: int) -> BatchOptions:
+    """Return the options for the reads of a batch.
+
+    Strict ones get half of a chosen timeout. They wait for hung owners until it ends, and the other
+    keys must still be written.
+    """
+    if keys > 1 and options.request.strict and type(options.timeout_s) is not DefaultTimeout:
+        return options._replace(timeout_s=options.timeout_s / 2)
+    return options
+
+
 def left_of(options: BatchOptions, took_s: float, settings: Settings) -> BatchOptions:
     """Return the options of a put whose read took `took_s`. A default timeout begins again."""
     if type(options.timeout_s) is DefaultTimeout:
