@@ -19,9 +19,6 @@ ALLOWED = {
         "admin/status.py:_ask",
         "client/transport/seeds.py:sign_of",
         "cluster/connecting/sessions.py:connect_first",
-        "core/client/call.py:on_reply",
-        "core/client/replies.py",
-        "server/coordinator/client_metrics.py",
         "wire/peers.py:_retry_later",
     ],
     "Ray, pyarrow, Python or a codec has no type for it": [
