@@ -1,10 +1,7 @@
 """Tests of a coordinator's fast path for contexts, stand-ins and copies that differ."""
 
-import asyncio
 import random
-from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
 
 import pytest
 
@@ -14,9 +11,10 @@ from dynamo_ray.core.messages.messages import ClientGet, ClientPut, Code, Merge
 from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.core.versions.context import ContextKeys
 from dynamo_ray.core.versions.expiry import absolute_ttl
-from dynamo_ray.core.versions.version import EMPTY_CLOCK, State, clock_of, decode, values
+from dynamo_ray.core.versions.version import State, decode
 from dynamo_ray.server.coordinator.client_metrics import fast_path_keys
 from dynamo_ray.wire.frames import HEADER_BYTES
+from tests.native.both_paths import OWNERS, PARTITION, ask, deliver_to, on_both_paths, read, send
 from tests.native.coordinator_paths import (
     CONFIG,
     NODES,
@@ -25,46 +23,14 @@ from tests.native.coordinator_paths import (
     Cluster,
     clock,
     compiled,
-    outcome,
 )
-from tests.native.node_paths import NOW_MS, SETTINGS, WALL_MS
+from tests.native.node_paths import SETTINGS, WALL_MS
 from tests.native.test_fast_merges import random_state
 
 __all__ = ["clock"]
 pytestmark = [pytest.mark.extended, compiled]
 
-PARTITION = partition_of(b"key", SETTINGS.partitions)
-OWNERS = RING.owners(PARTITION)
 (SPARE,) = set(NODES) - set(OWNERS)
-
-
-def on_both_paths(clock: Clock, scenario: Callable[[Cluster], None]) -> Cluster:
-    """Run a scenario with and without the fast path, compare the results, and return the first."""
-
-    async def both() -> Cluster:
-        clusters = []
-        for with_fast_path in (True, False):
-            clock.now, clock.wall_ms = NOW_MS / 1000, WALL_MS
-            clusters.append(Cluster(clock, with_fast_path))
-            scenario(clusters[-1])
-            if with_fast_path:
-                clusters[0].server._fast_path.on_tick(clock.now)  # reports its stale reads
-        fast, slow = clusters
-        assert outcome(fast) == outcome(slow)
-        assert len({repr(one.server.coordinator.missed.to_dict()) for one in clusters}) == 1
-        return fast
-
-    return asyncio.run(both())
-
-
-def send(cluster: Cluster, message: Any) -> None:
-    cluster.ask_by_wire([(cluster.server.requests, message)])
-
-
-def ask(cluster: Cluster, message: Any) -> Any:
-    send(cluster, message)
-    cluster.drain(together=False)
-    return cluster.answers[-1][1]
 
 
 def put(
@@ -76,18 +42,6 @@ def put(
 ) -> ClientPut:
     put_id, options = random.Random(repr((value, context))).randbytes(16), (quorum, strict)
     return ClientPut([b"key"], [value], [context], [put_id], [ttl_ms], RequestOptions(*options))
-
-
-def read(cluster: Cluster, quorum: int = 0) -> tuple[set[bytes], bytes]:
-    """Return the key's values and its context."""
-    done = ask(cluster, ClientGet((b"key",), RequestOptions(quorum, False)))
-    state = done.states[0] or EMPTY_CLOCK
-    return set(values(decode(state))), done.macs[0] + clock_of(state)
-
-
-def deliver_to(cluster: Cluster, *nodes: bytes) -> None:
-    for node in nodes:
-        cluster.pass_on([max(i for i, one in enumerate(cluster.waiting) if one[0] == node)], "")
 
 
 def tick(cluster: Cluster) -> None:

@@ -28,10 +28,7 @@ from dynamo_ray.native import module
 from dynamo_ray.server.coordinator.client_metrics import fast_path_keys
 from dynamo_ray.wire.frames import pack
 from tests.core.histories import dot, seen, shown, state, ticket, version
-from tests.native.coordinator_paths import RING, Cluster, compiled, messages_during_hang
-from tests.native.coordinator_paths import clock as clock  # a fixture
-from tests.native.node_paths import NOW_MS, SETTINGS, of_one_route
-from tests.native.test_fast_contexts import (
+from tests.native.both_paths import (
     OWNERS,
     PARTITION,
     ask,
@@ -40,6 +37,9 @@ from tests.native.test_fast_contexts import (
     read,
     send,
 )
+from tests.native.coordinator_paths import RING, Cluster, compiled, messages_during_hang
+from tests.native.coordinator_paths import clock as clock  # a fixture
+from tests.native.node_paths import NOW_MS, SETTINGS, of_one_route
 from tests.native.test_fast_merges import WRITERS, ask_both, both, random_state
 
 pytestmark = [compiled, pytest.mark.extended]

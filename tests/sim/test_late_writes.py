@@ -11,8 +11,8 @@ import pytest
 from dynamo_ray import CONCURRENT, OperationTimeoutError
 from dynamo_ray.core.messages.messages import ClientPut, Mint, Minted
 from tests.sim.order_search import FIRST_REMOVAL_S, LIFETIMES_S, SHORT_TIMES
+from tests.sim.programs import PATHS, Program, hold, when_sent
 from tests.sim.test_hedging import started
-from tests.sim.test_overwrites import PATHS, Program, hold, when_sent
 
 pytestmark = pytest.mark.extended
 KEY = b"user:k"

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from dynamo_ray.core.client.attempts import Reason
 from dynamo_ray.core.client.call import ROUNDS, Answer
 from dynamo_ray.core.client.timeouts import DefaultTimeout
-from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind, Outcome
+from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Outcome
 from dynamo_ray.core.messages.messages import (
     ClientGet,
     ClientPut,
@@ -22,18 +22,7 @@ from dynamo_ray.core.messages.messages import (
 )
 from dynamo_ray.core.messages.options import RequestOptions
 from tests.core.client.calls import Named, Played, Sent
-
-PUT = ClientPut([b"k"], [b"v"], [b"read"], [b"i" * 16], [0])
-PUT_AGAIN = replace(PUT, options=RequestOptions(0, False, again=True))
-GET = ClientGet([b"k"])
-DONE = PutDone([b"context"])
-BUSY = Refused(Code.OVERLOADED, "busy")
-
-
-def code_of(effects: list[Any]) -> int:
-    (answered,) = effects
-    assert isinstance(answered, Answer)
-    return int(answered.reply.code)
+from tests.core.client.requests import BUSY, DONE, EXACT, GET, PUT, PUT_AGAIN, code_of
 
 
 def test_request_ends_with_the_first_answer_from_a_coordinator() -> None:
@@ -502,7 +491,6 @@ def _judge(answer: Any, keys: list[bytes], stored: set[bytes], perhaps: set[byte
 
 # ---- exact keys
 
-EXACT = ClientExact([b"k"], [Kind.PUT], [b"v"], [0], [0], [b"i" * 16])
 AGAIN = replace(EXACT, again=True)
 WRITTEN = ExactDone([Outcome.DONE], [5], [None], [0])
 NOT_MET = ExactDone([Outcome.REFUSED], [4], [b"there"], [0])

@@ -10,7 +10,7 @@ from dynamo_ray.core.client.timeouts import DefaultTimeout, Timeouts
 from dynamo_ray.core.messages.messages import ClientClocks, Code, Refused
 from dynamo_ray.core.settings import Settings
 from tests.core.client.calls import Played, Sent
-from tests.core.client.test_call import BUSY, DONE, EXACT, GET, PUT, PUT_AGAIN, code_of
+from tests.core.client.requests import BUSY, DONE, EXACT, GET, PUT, PUT_AGAIN, code_of
 
 MAX_S = Settings().times.timeout_max_s
 BOUND_S, WALL_S = 5 * MAX_S, 1_800_000_000
