@@ -478,7 +478,6 @@ class Hosts:
             machines=plan.machines,
             can_lose_machine=plan.can_lose_machine,
             r=plan.r,
-            remember_us=round((plan.settings().times.remember_s + 1) * SECOND),
             siblings=min(plan.siblings, plan.sibling_bytes // VERSION_BYTES_MAX),
         )
         self.on_event: Callable[[str, str], None] | None = None

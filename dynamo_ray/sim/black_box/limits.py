@@ -79,8 +79,6 @@ class Limits:
     can_lose_machine: bool = True
     """False if the quorums, the coordinators or the time-out leave no way around a machine."""
     r: int = 2
-    remember_us: int = 101 * SECOND
-    """Ten times `times.timeout_max_s`, and a second until a node notices that this is over."""
     siblings: int = 256
     """How many versions of a key fit into the limits on their number and their size."""
     remembers_puts: bool = True

@@ -21,8 +21,6 @@ class SeenMint:
     node: str
     at: int
     put: PutId
-    has_context: bool
-    """True also for a second put, which replaces no later write."""
     before: bytes | None
     is_undone: bool = False
     """True if the node could not log the version, and so took it back."""

@@ -230,7 +230,7 @@ class Witness:
         context = mint.contexts[row]
         host.history.on_minted(host.name, host.now_us, key, put_id, context, before, after)
         if after != before:  # otherwise the put was recognised, overtaken or refused
-            seen = SeenMint(host.name, host.now_us, (key, put_id[:PUT_ID_BYTES]), True, before)
+            seen = SeenMint(host.name, host.now_us, (key, put_id[:PUT_ID_BYTES]), before)
             host.cluster.mints.seen.append(seen)
 
     def record_fast_mints(self, mint: Mint, changes: FastChanges) -> None:

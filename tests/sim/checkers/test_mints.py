@@ -16,7 +16,7 @@ def history(outcomes: list[str], minted_at: int) -> Mints:
     for number, outcome in enumerate(outcomes):
         mints.on_called(PUT, Put("client", b"key", 20 * number + 10, value=b"value"))
         mints.on_returned(PUT, 20 * number + 20, outcome)
-    mints.seen.append(SeenMint("n1", minted_at, PUT, True, before=b"old state"))
+    mints.seen.append(SeenMint("n1", minted_at, PUT, before=b"old state"))
     return mints
 
 
