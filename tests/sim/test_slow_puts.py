@@ -79,3 +79,15 @@ def test_put_outlasts_a_pause_of_all_nodes_that_is_shorter_than_its_timeout(paus
         client, process = caller.worker.client, caller.worker.process
         run.world.call(process, client.put(b"key", b"value", timeout_s=timeout_s), 60)
         assert run.world.call(process, client.get(b"key"), 60).values == (b"value",)
+
+
+def test_batch_outlasts_a_pause_of_all_nodes():
+    with started() as run:
+        caller = Caller(run)
+        caller.time(Caller.overwrite, 0.3)
+        for node in run.cluster.nodes:
+            node.process.pause()
+            run.world.after(1.0, None, node.process.resume)
+        client, process = caller.worker.client, caller.worker.process
+        run.world.call(process, client.put_many({b"a": b"1", b"b": b"2"}), 60)
+        assert run.world.call(process, client.get(b"b"), 60).values == (b"2",)

@@ -23,6 +23,7 @@ from dynamo_ray.client.transport.reading_first import after_read, left_of, read_
 from dynamo_ray.client.transport.single_requests import SingleRequests
 from dynamo_ray.core.client.exact import ExactWrite
 from dynamo_ray.core.client.ids import IdGenerator
+from dynamo_ray.errors import UnavailableError
 from dynamo_ray.process import runtime
 from dynamo_ray.resolvers import Resolver, resolver_of
 
@@ -151,9 +152,13 @@ class DirectCalls:
         if (read := self._send_one(read_of(row), options, False)) is None:
             return None
         row = after_read(row, read)
-        options = left_of(options, runtime.monotonic() - began, self.requests.settings)
-        if (result := self._send_one(row, options, False)) is None:
-            result = self.background.run(self.requests.put_in_loop(row, options), self.user)
+        rest = left_of(options, runtime.monotonic() - began, self.requests.settings)
+        try:
+            if (result := self._send_one(row, rest, False)) is None:
+                result = self.background.run(self.requests.put_in_loop(row, rest), self.user)
+        except UnavailableError as error:
+            again = self.requests.puts.one_more(row, read, error, options, began)
+            result = self.background.run(again, self.user)
         return result_after(read, result)
 
     def _send_one(self, row: Row, options: BatchOptions, is_exact: bool) -> Any:

@@ -29,6 +29,7 @@ from dynamo_ray.client.transport.expiry_timer import ExpiryTimer
 from dynamo_ray.client.transport.failover import Request
 from dynamo_ray.client.transport.flow_control import FlowControl
 from dynamo_ray.client.transport.reading_first import (
+    Read,
     after_read,
     after_reads,
     for_reads,
@@ -42,6 +43,7 @@ from dynamo_ray.core.client.call import Answer, Call
 from dynamo_ray.core.client.replies import columns_of, with_columns
 from dynamo_ray.core.client.timeouts import DefaultTimeout
 from dynamo_ray.core.client.window import KEY_WEIGHT
+from dynamo_ray.core.membership.detector import beat_s
 from dynamo_ray.core.messages.messages import (
     ClientClocks,
     ClientGet,
@@ -58,8 +60,10 @@ from dynamo_ray.errors import (
     KeyTooLargeError,
     OperationTimeoutError,
     OverloadedError,
+    UnavailableError,
     ValueTooLargeError,
 )
+from dynamo_ray.process import runtime
 from dynamo_ray.resolvers import Resolver
 from dynamo_ray.wire.flush_scheduler import scheduler_for
 
@@ -445,9 +449,48 @@ class PutOperations(OperationKind):
             self._submit(first, options) or self.clocks.add((*first, row[1]), options, client)
         )
         row = after_read(row, read)
-        options = left_of(options, self.timer.now() - began, self._settings)
-        result = await (self._submit(row, options) or self.add(row, options, client, True))
+        rest = left_of(options, self.timer.now() - began, self._settings)
+        try:
+            result = await (self._submit(row, rest) or self.add(row, rest, client, True))
+        except UnavailableError as error:
+            result = await self.one_more(row, read, error, options, began)
         return result_after(read, result)
+
+    async def one_more(
+        self, row: Row, read: Read, error: DynamoError, options: BatchOptions, since: float
+    ) -> Any:
+        """Return the result of a put that has met `error` after its read, or raise its error."""
+        results: list[Any] = [error]
+        await self._resend_unavailable(tuple([one] for one in row), [read], results, options, since)
+        if isinstance(results[0], DynamoError):
+            raise results[0]
+        return results[0]
+
+    async def _resend_unavailable(
+        self,
+        puts: Columns,
+        reads: list[Read],
+        results: list[Any],
+        options: BatchOptions,
+        since: float,
+        results_of: ResultsOf | None = None,
+    ) -> None:
+        """Send once more the puts that found too few nodes, although their reads reached enough.
+
+        After a pause, nodes answer the read first, and stay suspected until their next heartbeat.
+        """
+        traffic, timeout_s = self._traffic, options.timeout_s
+        failed = [at for at, one in enumerate(results) if type(one) is UnavailableError]
+        if not (rows := [at for at in failed if not reads[at][2]]):
+            return
+        pause_s = 2 * beat_s(self._settings.times, len(traffic.session.view.nodes()))
+        ends_at = self.ends_at(traffic.timeouts.since(since, timeout_s), timeout_s)
+        if traffic.loop.time() + pause_s < ends_at:
+            await runtime.sleep(pause_s)
+            picked = tuple([column[at] for at in rows] for column in puts)
+            again = await super().many(picked, options, since, results_of)
+            for at, result in zip(rows, again, strict=True):
+                results[at] = result
 
     def _submit(self, row: Row, options: BatchOptions) -> asyncio.Future[Any] | None:
         sender = self.single_requests and self.single_requests.sender
@@ -480,7 +523,10 @@ class PutOperations(OperationKind):
             rows = [row for row in rows if type(results[row]) is tuple]
             reads, *picked = ([column[row] for row in rows] for column in (results, *columns))
             columns = tuple(picked)
-        written = await super().many(after_reads(columns, reads), options, since, results_of)
+        columns = after_reads(columns, reads)
+        written = await super().many(columns, options, since, results_of)
+        if UnavailableError in types_of(written):
+            await self._resend_unavailable(columns, reads, written, options, since, results_of)
         if reads is results and not any(read[2] for read in reads):
             return written
         for row, read, result in zip(rows, reads, written, strict=True):

@@ -70,9 +70,13 @@ class SingleRequests:
     def settings(self) -> Settings:
         return self._traffic.session.settings
 
+    @property
+    def puts(self) -> Any:
+        return self._kinds[ClientPut.KIND]
+
     async def put_in_loop(self, row: Row, options: BatchOptions) -> Any:
         """Send a blocking caller's put, whose thread has lost the socket since the put's read."""
-        return await self._kinds[ClientPut.KIND].add(row, options, has_begun=True)
+        return await self.puts.add(row, options, has_begun=True)
 
     def lend(self) -> None:
         """Lend idle sockets to the threads of blocking calls, which bypass the event loop."""

@@ -12,6 +12,8 @@ lacks, it may have minted that since, so it is asked once more.
 A healthy read runs in C (native/coordinator/clocks.c).
 """
 
+from itertools import chain, islice
+
 from dynamo_ray.core.coordination.get import Get, merge_columns
 from dynamo_ray.core.coordination.routing import Route
 from dynamo_ray.core.messages.effects import Done, GetOutcome, OperationEffect
@@ -74,10 +76,15 @@ class ClockRead(Get):
         )
         return awaits_minter or super()._is_waiting()
 
+    def _is_cut_off(self) -> bool:
+        """Return whether the put would fail here too. Another coordinator may then do better."""
+        healthy = chain(self._route.healthy_owners, self._route.healthy_candidates)
+        return len([*islice(healthy, self._r)]) < self._r
+
     def _finish(self, in_time: bool = True) -> list[OperationEffect]:
         degraded, failure = len(self._counted) < self._r, self._failure(in_time)
         self._pending.clear()
-        if degraded and (self._strict or failure[0] == Code.OVERLOADED):
+        if degraded and (self._strict or failure[0] == Code.OVERLOADED or self._is_cut_off()):
             return self._give_up(*failure)
         self.answered = self.closed = True
         owners, count = self._route.owners, len(self._fetch.keys)

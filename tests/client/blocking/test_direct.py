@@ -410,3 +410,13 @@ def test_put_is_degraded_if_its_read_was_and_has_the_rest_of_its_timeout(setup):
     one.answer_read = lambda read: time.sleep(0.3) or replace(clocks_for(read), degraded=True)
     assert setup.client.put("key", b"value", timeout_s=5).degraded
     assert one.expires_ms[-1] / 1000 < runtime.monotonic() + 4.8
+
+
+def test_put_that_finds_too_few_nodes_after_its_read_is_sent_once_more(setup):
+    unavailable = PutDone([None], [Failure(0, int(Code.UNAVAILABLE), 2, 0)])
+    replies = [unavailable, PutDone([b"context"]), unavailable, unavailable]
+    setup.coordinator.answer = lambda message: replies.pop(0)
+    assert setup.client.put("key", b"value").context == b"context"
+    with pytest.raises(UnavailableError):
+        setup.client.put("key", b"value")
+    assert not replies

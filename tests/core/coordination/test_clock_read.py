@@ -196,6 +196,10 @@ def test_read_that_no_node_answers_lets_the_put_go_on_without_a_context():
     assert effects[-1] == done(None, None, degraded=True)
 
 
+def test_read_fails_if_too_few_nodes_are_left_for_the_put():
+    assert code_of(answer(started(B, C, D, E), A, OLD)) == Code.UNAVAILABLE
+
+
 def test_strict_read_of_too_few_owners_fails_and_asks_no_stand_in():
     read = started(strict=True)
     assert answer(read, A, OLD) == read.on_failure(B) == []
