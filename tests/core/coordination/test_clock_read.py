@@ -17,7 +17,6 @@ from dynamo_ray.core.messages.messages import (
     GetDone,
     Merged,
     Minted,
-    Refused,
 )
 from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.core.versions.duplicate_puts import without_marks
@@ -32,10 +31,9 @@ from tests.core.coordination.coordinators import (
     coordinator,
     never_heard,
     reply,
-    ring_with,
     to_client,
 )
-from tests.core.coordination.routes import KEYS, ROUTING, put_of
+from tests.core.coordination.routes import KEYS, put_of
 from tests.core.histories import dot, node_id, seen, ticket
 
 A, B, C, D, E = map(node_id, "abcde")
