@@ -26,12 +26,13 @@ class MintedKeys:
     """The versions that a node created for a batch of puts, and the errors of rejected puts.
 
     `live` lists the positions in the batch of the puts that were accepted. `_merge` has their
-    states in the same order.
+    states in the same order, and `_states` one entry for each put.
     """
 
     # Class-level defaults save time, because most puts change few of them.
     _refused: Sequence[tuple[int, int]] = ()  # the rows that are not live, each with its code
     _contexts: Sequence[bytes | None] = ()
+    _states: Sequence[bytes | None] = ()
     _merge = Merge((), (), ())
     _now_ms = 0  # the latest time of the nodes to which a version seemed old
 
@@ -56,7 +57,7 @@ class MintedKeys:
             codes = minted.codes
             self.live = [row for row, code in enumerate(codes) if code == Code.OK]
             self._refused = [(row, code) for row, code in enumerate(codes) if code != Code.OK]
-        self._merge = self._merge_of(states)
+        self._states, self._merge = states, self._merge_of(states)
         return states != minted.states
 
     def on_late(self, minted: Minted) -> None:
@@ -100,10 +101,8 @@ class MintedKeys:
 
     def _ages_ms(self) -> list[int]:
         mint, ages_ms = self._mint, [0] * len(self._mint.keys)
-        for row, state in zip(self.live, self._merge.states, strict=True):
-            if (
-                0 < mint.ttls_ms[row] <= TTL_MAX_MS
-            ):  # an absolute expiry does not depend on the date
+        for row, state in enumerate(self._states):
+            if state and 0 < mint.ttls_ms[row] <= TTL_MAX_MS:  # an absolute expiry needs no date
                 ages_ms[row] = age_ms(state, _stored_id(mint, row), self._now_ms)
         return ages_ms
 

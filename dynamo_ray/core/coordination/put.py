@@ -264,7 +264,7 @@ class Put:
             self._full_stand_ins += (node,)
         if code in BUSY and self._phase is Phase.REPLICATING and not isinstance(request, Mint):
             return self.on_deferred(node)
-        return self.on_failure(node, False, request)
+        return self.on_failure(node, code == Code.TOO_LONG, request)  # only the reply was too long
 
     def on_unsent(self, send: Send[DataRequest]) -> list[OperationEffect]:
         """Handle a request that was not sent, because its node became suspected after the start.

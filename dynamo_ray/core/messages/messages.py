@@ -9,7 +9,7 @@ Some fields have further rules:
 - A put id may be followed by the ticket of a put without a context (core/versions/tickets.py).
 - `Minted.states` has each key's new version, and a clock of the versions that it replaces. For a
   recognised retry or an overtaken put, it has the key's whole state. The client then needs another
-  clock, which `contexts` carries.
+  clock, which `contexts` carries. An empty state means that an earlier row has the same one.
 - `now_ms` is set if a version with an expiry is dated over a second before it. `PutDone.ages_ms` is
   the difference.
 - If an exact key refuses an operation id with EXPIRED, `Failure.required` is a timestamp that the

@@ -9,6 +9,7 @@ from dynamo_ray.core.versions.duplicate_puts import marked_puts, replaced_puts
 from dynamo_ray.core.versions.state_editing import writer_table
 from dynamo_ray.core.versions.version import (
     BEYOND,
+    EMPTY_CLOCK,
     PUT_ID,
     SIMPLE_HEAD,
     VERSION,
@@ -32,15 +33,33 @@ class MintedRow(NamedTuple):
 UNKNOWN = MintedRow(int(Code.UNKNOWN))
 TOO_MANY_SIBLINGS = MintedRow(Code.TOO_MANY_SIBLINGS)
 INVALID_CONTEXT = MintedRow(Code.INVALID_CONTEXT)
+OVERLOADED = MintedRow(Code.OVERLOADED)
+SENT_BEFORE = MintedRow(Code.OK, b"", EMPTY_CLOCK)
+
+
+def with_few_rivals(keys: Sequence[bytes], rows: list[MintedRow], room: int) -> list[MintedRow]:
+    """Return `rows` with about `room` bytes at most in the states of the overtaken puts.
+
+    A rival can be far larger than the puts that it has overtaken. Beyond the room, a put relies on
+    an earlier row with the same state, or is refused, which it can be because it changed nothing.
+    """
+    sent: set[tuple[bytes, bytes]] = set()
+    for at, (_, state, context) in enumerate(rows):
+        if state is None or context != EMPTY_CLOCK:
+            continue
+        if room >= 0:
+            room -= len(state)
+            sent.add((keys[at], state))
+        else:
+            rows[at] = SENT_BEFORE if (keys[at], state) in sent else OVERLOADED
+    return rows
 
 
 def minted_reply(rows: Sequence[MintedRow]) -> Minted:
     """Return the reply with these results, without the columns that its receiver can derive."""
     codes = [row.code for row in rows]
     states = [row.state for row in rows]
-    contexts = [
-        None if not state or context == clock_of(state) else context for _, state, context in rows
-    ]
+    contexts = [None if state and own == clock_of(state) else own for _, state, own in rows]
     return Minted(states, contexts if any(contexts) else (), codes if any(codes) else ())
 
 

@@ -39,6 +39,7 @@ from dynamo_ray.core.replica.mint_results import (
     has_too_many_siblings,
     lacks_room,
     minted_reply,
+    with_few_rivals,
 )
 from dynamo_ray.core.replica.pruned_entries import PrunedEntries
 from dynamo_ray.core.replica.recent_put_ids import RecentPuts
@@ -178,7 +179,8 @@ class Replica:
         changes = Changes()
         recognised_before = self.recognised
         rows = range(len(message.keys))
-        minted = minted_reply([self._mint_one(message, row, now_ms, changes) for row in rows])
+        results = [self._mint_one(message, row, now_ms, changes) for row in rows]
+        minted = minted_reply(with_few_rivals(message.keys, results, self._limits.batch_bytes))
         if message.hint_for:
             stored = [row for row in rows if minted.states[row] is not None]
             self._add_hints(message.hint_for, message, stored, changes)

@@ -209,6 +209,7 @@ int mint(Node *node, Request *request) {
         int rc = mint_row(node, &request->rows[i], &ids[i], first);
         if (rc != 1) return rc;
         overtaken += request->rows[i].is_overtaken;
+        if (overtaken && node->writes.size - start > node->limits.batch_bytes) return 0;
     }
     if (overtaken == request->count) return 0; /* the reply would wait for no record */
     put_array(&node->writes, overtaken ? request->count : 0); /* the contexts */

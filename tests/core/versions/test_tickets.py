@@ -6,6 +6,7 @@ from itertools import permutations
 import pytest
 
 from dynamo_ray.core.messages.messages import Code, Fetch, Fetched, Merge
+from dynamo_ray.core.replica.mint_results import MintedRow, with_few_rivals
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Limits
 from dynamo_ray.core.versions.duplicate_puts import mark_of, with_mark
@@ -223,3 +224,10 @@ def test_resend_at_a_node_that_has_forgotten_all_cannot_undo_the_update_of_its_v
     delta = ask(other, replace(pending, again=True)).states[0]
     assert b"done" in values_at(other) and b"done" in values(decode(merge(done, delta)))
     assert not decode(clock_of(delta)).clock.covers(A2)
+
+
+def test_reply_has_room_for_only_a_few_large_rivals():
+    rows = [MintedRow(Code.OK, b"large", EMPTY_CLOCK)] * 4 + [MintedRow(Code.OK, b"delta", b"own")]
+    found = with_few_rivals([b"a", b"b", b"a", b"c", b"d"], rows, 9)
+    assert [row.state for row in found] == [b"large", b"large", b"", None, b"delta"]
+    assert found[3].code == Code.OVERLOADED
