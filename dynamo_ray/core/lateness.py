@@ -33,7 +33,6 @@ CONGESTED_S = 0.3  # a round trip between continents; a longer one has probably 
 CONGESTED_PINGS, KEPT_PINGS = 2, 10
 OVERDUE_S = 0.3  # beyond the time after which an answer is late; a busy machine rarely adds as much
 DROP_SHARE = 1 / 3  # of a time-out; a longer wait for a mint's drop would leave another too little
-ROUNDING_S = 0.001  # deadlines travel as whole milliseconds
 KEPT_WAITS = 20  # ticks
 FACTOR = 2  # an answer is late at this multiple of the usual peak
 # A member's peak is its slowest answer in the last WINDOW_S. The window reaches further back if it

@@ -5,6 +5,7 @@ from random import Random
 
 import pytest
 
+from dynamo_ray.client.arguments import put_row
 from dynamo_ray.sim.workloads.clients import Worker
 from tests.sim.test_hedging import PATHS, started
 
@@ -93,3 +94,41 @@ def test_hot_key_stays_writable_while_its_minter_fails(path, is_embedded, fault,
         run.world.run(3)
         run.world.call(programs[0].process, programs[0].client.put(KEY, b"last"))
         assert values_of(run, programs[0]) == (b"last",)
+
+
+def all_put(client, keys):
+    async def puts():
+        return await asyncio.gather(*(client.put(key, b"small") for key in keys))
+
+    return puts()
+
+
+@pytest.mark.parametrize("keys", [[KEY] * 80, [b"user:%d" % n for n in range(6)]], ids=len)
+def test_small_puts_succeed_if_large_values_overtake_them(keys):
+    with started(partitions=1) as run:
+        slow, quick, *_ = programs_of(run, False)
+        run.world.call(slow.process, all_put(slow.client, [b"user:other"] * 80))
+        small = run.world.start(slow.process, all_put(slow.client, [*keys, b"user:apart"]))
+        run.world.run(0.0001)
+        slow.process.pause()
+        run.world.run(0.002)
+        for key in {*keys}:
+            run.world.call(quick.process, quick.client.put(key, bytes(1_000_000)))
+        slow.process.resume()
+        assert run.cluster.run(30, small.done) and small.result()
+        for key, value in (keys[-1], bytes(1_000_000)), (b"user:apart", b"small"):
+            assert run.world.call(quick.process, quick.client.get(key)).values == (value,)
+
+
+def test_many_writers_of_a_key_with_a_long_clock_succeed():
+    async def add_markers(client):
+        for _ in range(70):
+            row = put_row(KEY, b"v", (await client.get(KEY)).context, None)
+            await client._write(row, client._options(client._put_options).again())
+        await client.put_many({b"user:%d" % n: b"v" for n in range(8000)})  # widens the window
+
+    with started() as run:
+        program, *_ = programs_of(run, False)
+        run.world.call(program.process, add_markers(program.client))
+        run.world.call(program.process, all_put(program.client, [KEY] * 1000))
+        assert values_of(run, program) == (b"small",)

@@ -94,8 +94,7 @@ def test_write_leaves_a_coordinator_that_answers_pings_but_has_stalled_links_to_
         caller = Caller(run)
         caller.time(write, 0.4)
         delay(run, run.cluster.coordinators[0], 1.5, run.cluster.nodes)
-        least_s = 2 / 3 if is_exact else 0.6  # a put without a context lapses before it is overdue
-        assert least_s < max(caller.time(write, 4, 0.02)) < 1.2
+        assert 2 / 3 < max(caller.time(write, 4, 0.02)) < 1.2
         for key in KEYS:  # the delayed attempts have arrived by now, and changed nothing
             run.world.call(caller.worker.process, caller.add(key) if is_exact else caller.put(key))
 
@@ -132,6 +131,6 @@ def test_failed_condition_stays_certain_while_all_nodes_answer_slowly(is_renewal
 def test_overdue_requests_are_hedged_within_the_budget(monkeypatch):
     hedges = calls_to(monkeypatch, Call, "_resend")
     with started(suspect_s=3.0) as run:
-        put_during_stall(run, run.cluster.nodes, 1.5, 10, 16, b"")  # none of them can lapse
+        put_during_stall(run, run.cluster.nodes, 1.5, 10, 16, b"")
     # The first request leaves its coordinator. The second shows that the other is no better.
     assert sum(len(rows) for _, why, rows, _ in hedges if why.name == "OVERDUE") == 16 + 64

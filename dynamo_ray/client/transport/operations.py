@@ -418,6 +418,23 @@ class ClockOperations(OperationKind):
     def _size(self, rows: Rows) -> int:
         return super()._size(rows) + sum([len(row[2] or b"") for row in rows])
 
+    async def many(
+        self,
+        columns: Columns,
+        options: BatchOptions,
+        since: float | None = None,
+        results_of: ResultsOf | None = None,
+    ) -> list[Any]:
+        """Read many clocks. Those whose reply is too long are read again, in halves."""
+        (keys,), results = columns, await super().many(columns, options, since, results_of)
+        if len(keys) > 1 and AnswerTooLongError in types_of(results):
+            rows = [row for row, one in enumerate(results) if type(one) is AnswerTooLongError]
+            for half in rows[::2], rows[1::2]:
+                again = await self.many(([keys[row] for row in half],), options, since, results_of)
+                for row, result in zip(half, again, strict=True):
+                    results[row] = result
+        return results
+
     def error_of_request(self, refused: Refused) -> DynamoError:
         return error_of_request(refused, False, self._settings.w, self._traffic.retry_after_s)
 
@@ -445,9 +462,14 @@ class PutOperations(OperationKind):
         """Send a put without a context."""
         self.check(row)
         began, first = self.timer.now(), read_of(row)
-        read = await (
-            self._submit(first, options) or self.clocks.add((*first, row[1]), options, client)
-        )
+        try:
+            read = await (
+                self._submit(first, options) or self.clocks.add((*first, row[1]), options, client)
+            )
+        except AnswerTooLongError:  # for the batch that it has joined
+            (read,) = await self.clocks.many((row[:1],), options, began)
+            if isinstance(read, DynamoError):
+                raise read from None
         row = after_read(row, read)
         rest = left_of(options, self.timer.now() - began, self._settings)
         try:

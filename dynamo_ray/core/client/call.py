@@ -364,7 +364,7 @@ class Call[C: Coordinator]:
         is_anew = reason in ANEW and not (
             reason is Reason.OVERLOAD and (is_uncertain or self._to_update())
         )
-        if (is_uncertain or self.repeats_at < inf) and self._life_s(now) < MIN_TIMEOUT_S:
+        if self._life_s(rows, now) < MIN_TIMEOUT_S:
             return None
         pause_s = resends.pause_s(reason, coordinator, self.timeout_s)
         effects: Effects[C] = []
@@ -404,10 +404,11 @@ class Call[C: Coordinator]:
     def _left_s(self, now: float) -> float:
         return self._deadline.ends_at - now
 
-    def _life_s(self, now: float) -> float:
+    def _life_s(self, rows: Sequence[int], now: float) -> float:
         """Return the longest time for which an attempt that is sent now may stay valid."""
         most_s = self.timeouts.cluster.settings.times.timeout_max_s
-        if not isinstance(self.message, ClientPut):
+        is_risked = self.repeats_at < inf or not self._uncertain_rows().isdisjoint(rows)
+        if not (is_risked and isinstance(self.message, ClientPut)):
             return most_s
         return min(most_s, RESENT_FOR * most_s - self.timeouts.age_s(self._risked_at, now))
 
@@ -418,7 +419,7 @@ class Call[C: Coordinator]:
             self._risked_at = min(now, self.repeats_at)
         left_s, is_first = self._left_s(now), not self._resends.tried
         self._resends.tried.append(to)
-        terms = left_s, rows, reason, is_first, self.is_traced, self._life_s(now)
+        terms = left_s, rows, reason, is_first, self.is_traced, self._life_s(rows, now)
         self._watched = attempt = Attempt(self.coordinators, to, message, now, *terms)
         self._pending.append(attempt)
         self._open |= dict.fromkeys(rows)
