@@ -8,8 +8,8 @@
  * The protocol:
  *  1. The put reads what two owners have seen. An owner that doubts its copy does not count. Each
  *     answer has a ticket: an issuer, which is one run of that node, and a number that only grows.
- *  2. The first owner is asked again if its answer lacks something. An answer that has all is the
- *     put's context, and its ticket is the put's. Without one, the context is the union.
+ *  2. The put's context is the union of the answers. It takes the ticket of one that has seen all,
+ *     or of the first owner's second answer, which it asks for if the first lacks something.
  *  3. Any node mints the put. Its rivals are the live versions there that it has not seen, and
  *     whose tickets have the same issuer. It replaces its context and the rivals. If no other
  *     version is left, it also replaces all that the minter has seen.
@@ -93,7 +93,9 @@ inline mint(p, version, node, sent) {
         unseen = at[node].live & ~context[p]; rivals = 0; higher = 0;
         for (q : 0 .. 2) {
             rivals = rivals | (IS_RIVAL(p, q) -> unseen & ALL_OF(q) : 0);
-            higher = higher | (IS_RIVAL(p, q) && number[q] > number[p] -> unseen & ALL_OF(q) : 0)
+            higher = higher | (IS_RIVAL(p, q) && number[q] > number[p] -> unseen & ALL_OF(q) : 0);
+            /* Otherwise it and a duplicate of that rival would replace each other. */
+            assert(!(IS_RIVAL(p, q) && number[q] > number[p] && (context[p] & ALL_OF(q))))
         }
 #if defined(BROKEN_NO_RIVALS)
         rivals = 0; higher = 0;
@@ -112,8 +114,8 @@ inline mint(p, version, node, sent) {
 #ifndef BROKEN_ONLY_THE_RIVALS
             sent.seen = sent.seen | (rivals && !higher && rivals == unseen -> at[node].seen : 0);
 #endif
-            /* It replaces no edit that it has not read, and nothing that began after it returned. */
-            assert(!(sent.seen & EDIT & ~has_read[p]));
+            /* It replaces no live edit that it has not read, and nothing that began later. */
+            assert(!(sent.seen & EDIT & ~has_read[p] & (at[node].live | ~at[node].seen)));
             for (q : 0 .. 2) { assert(!(earlier[q] & PUT(p)) || !(sent.seen & PUT(q))) }
             merge(at[node], sent)
         fi
@@ -134,8 +136,14 @@ proctype program(byte p) {
     atomic { earlier[p] = returned; first(one.node); COUNTS(one.node) -> ask(one) }
     atomic { another(other.node, one.node); COUNTS(other.node) -> ask(other) }
     atomic {
-#ifndef BROKEN_NOT_ASKED_AGAIN
-        if :: !HAS_SEEN_ALL(one) && COUNTS(one.node) -> ask(one) :: else fi;
+#if defined(BROKEN_OLD_TICKET_WITH_UNION)
+        one.seen = has_read[p];
+#elif !defined(BROKEN_NOT_ASKED_AGAIN)
+        if
+        :: !HAS_SEEN_ALL(one) && COUNTS(one.node) -> ask(one); one.seen = has_read[p]
+        :: !HAS_SEEN_ALL(one) && story != HEALTHY /* it does not answer */
+        :: HAS_SEEN_ALL(one)
+        fi;
 #endif
         if
         :: HAS_SEEN_ALL(one) -> take(one)

@@ -1,13 +1,14 @@
 """The read with which a put without a context begins: a get of clocks, without values or repair.
 
 It asks like any get, but needs W owners, so that it has seen every write that shares an owner with
-the put. With fewer it is degraded, and an absent key is then no error, because the put must go on.
+the put. With fewer that do not doubt their data, and not all, it is degraded. An absent key is then
+no error, because the put must go on.
 
-The put's context is the answer of one node that has seen all that the others have, and the put gets
-that node's ticket (core/versions/tickets.py). If there is no such node, the context is the join of
-all answers, and the put has no ticket. Racing puts need tickets of the same node, so the read also
-waits for the owner that will mint, until that is late. If the others show a write that its answer
-lacks, it may have minted that since, so it is asked once more.
+The put's context is the join of the answers. Racing puts need tickets of the same node
+(core/versions/tickets.py), so the read also waits for the owner that will mint, until that is late.
+A ticket must be later than all that the context covers. It is so if its node's answer has all that
+the others have, or if it was asked for after theirs. So the minter is asked once more if its answer
+lacks something. If no ticket is late enough, the put has none.
 
 A healthy read runs in C (native/coordinator/clocks.c).
 """
@@ -29,6 +30,7 @@ class ClockRead(Get):
         self._fetch = fetch
         self.minter = minter
         self._is_minter_late = self._is_asked_again = False
+        self._is_ticket_last = self._has_replaced_owners = False
         self._tickets: dict[bytes, bytes] = {}  # each node's first
 
     def on_fetched(self, node: bytes, fetched: Fetched) -> list[OperationEffect]:
@@ -38,6 +40,7 @@ class ClockRead(Get):
             if not (fetched.complete and fetched.ticket):
                 return self.on_failure(node)
             del self._answers[node]
+            self._is_ticket_last = not self._has_replaced_owners
         if fetched.ticket and node not in self._answers:
             self._tickets[node] = fetched.ticket
         return super().on_fetched(node, fetched)
@@ -47,6 +50,7 @@ class ClockRead(Get):
         return self._check()
 
     def on_removed(self, nodes: frozenset[bytes]) -> list[OperationEffect]:
+        self._has_replaced_owners |= self._is_asked_again
         self._tickets = {node: one for node, one in self._tickets.items() if node not in nodes}
         return super().on_removed(nodes)
 
@@ -82,7 +86,8 @@ class ClockRead(Get):
         return len([*islice(healthy, self._r)]) < self._r
 
     def _finish(self, in_time: bool = True) -> list[OperationEffect]:
-        degraded, failure = len(self._counted) < self._r, self._failure(in_time)
+        has_all = self._answers.keys() >= set(self._route.owners)  # doubted or not, none has more
+        degraded, failure = len(self._counted) < self._r and not has_all, self._failure(in_time)
         self._pending.clear()
         if degraded and (self._strict or failure[0] == Code.OVERLOADED or self._is_cut_off()):
             return self._give_up(*failure)
@@ -92,6 +97,8 @@ class ClockRead(Get):
         nodes = sorted(self._answers.keys() & nodes, key=[self.minter, *nodes].index)
         joined = merge_columns([self._answers[node] for node in nodes] or [[None] * count])
         clocks, tickets = list(joined), list[bytes | None]([None] * count)
+        if self._is_ticket_last:
+            tickets[:] = tickets_from(self._tickets[self.minter], count)
         for node in filter(self._tickets.__contains__, nodes):
             if None not in tickets:
                 break

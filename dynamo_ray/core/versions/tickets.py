@@ -7,7 +7,7 @@ the context also gives the put a *ticket*, which becomes the put id of its versi
     issuer (10 bytes, a hash of the node's incarnation) · number (6 bytes, which only grows)
 
 Puts whose tickets have the same issuer are *rivals*, and the higher ticket wins at any minter. Its
-put has read later, so it began before the other returned, and its context includes the other's. No
+put has read later, so it began before the other returned, and the other cannot have seen it. No
 delay can change that order, and it has no circles.
 
 native/node/writes.c repeats this for a key with one version. The model is specs/overwrite.pml.
@@ -61,7 +61,7 @@ def with_rivals(held: bytes, context: bytes, ticket: bytes) -> bytes | None:
     unseen = [version for version in state.versions if not seen.covers(version.dot)]
     rivals = [one for one in unseen if one.put_id.startswith(ticket[:ISSUER_BYTES])]
     if any(one.put_id > ticket for one in rivals):
-        # If the issuer has given the key away between the reads, the put may have more to replace.
+        # The put may have read what its rival has not, and must then still replace that.
         is_done = len(unseen) == len(state.versions) and state.clock.includes(without_marks(seen))
         return None if is_done else context
     if rivals and len(rivals) == len(unseen):

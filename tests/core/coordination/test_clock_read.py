@@ -78,12 +78,11 @@ def test_read_ends_with_w_owners_and_the_minter_in_any_order_and_repairs_nothing
         effects = [answer(read, node, held[node]) for node in order]
         known = [held[node] for node in heard if held[node]]
         joined = merge_all(known) if known else None
-        issuer = next((node for node in sorted(heard) if held[node] == joined), None)
         end = effects.pop(len(heard) - 1)
         if held[A] != joined:
             assert end == [Send(A, FETCH)]
             end = answer(read, A, held[A])
-        assert end == done(joined, issuer)
+        assert end == done(joined, A)
         assert not any(effects) and read.closed and read.on_deadline() == []
 
 
@@ -105,7 +104,6 @@ def test_minter_is_asked_again_if_it_may_have_minted_since_its_answer():
 @pytest.mark.parametrize(
     "event",
     [
-        lambda read: answer(read, A, OLD),
         lambda read: answer(read, A, None, complete=False),
         lambda read: read.on_late(A),
         lambda read: read.on_suspected(A),
@@ -121,11 +119,28 @@ def test_context_covers_the_minters_own_write_even_if_the_minter_lacks_it(event)
     assert event(read) == done(lacked, B)
 
 
+def test_second_ticket_goes_with_all_that_was_read_unless_an_answer_is_later():
+    """So racing puts stay rivals while the owners drop an expired key one by one."""
+    read = started()
+    answer(read, A, None), answer(read, B, OLD)
+    assert answer(read, A, None) == done(OLD, A)
+    read = started()
+    answer(read, A, None), answer(read, B, OLD), read.on_removed(frozenset({B}))
+    assert answer(read, B, NEW) + answer(read, A, None) == done(NEW, B)
+
+
+@pytest.mark.parametrize("doubting", [(A,), (A, B), (A, B, C)])
+def test_read_of_all_owners_is_complete_even_if_they_doubt_their_data(doubting):
+    read = started(w=3, strict=True)
+    effects = [answer(read, node, OLD, complete=node not in doubting) for node in (A, B, C)]
+    assert effects == [[], [], done(OLD, A)]
+
+
 def test_each_key_of_a_batch_gets_its_own_context_and_ticket():
     read = started(fetch=Fetch([b"k"] * 4, [7] * 4, only_clocks=True))
     answer(read, A, OLD, OLD, NEW, None)
     answer(read, B, OLD, NEW, BESIDE, None)
-    (end,) = answer(read, A, OLD, OLD, NEW, None)
+    (end,) = read.on_late(A)
     assert end.outcome.states == [OLD, NEW, BOTH, None]
     assert end.outcome.tickets == [ticket_at(A, 1), ticket_at(B, 2), None, ticket_at(A, 4)]
 
@@ -163,7 +178,7 @@ def test_owner_that_may_have_lost_writes_does_not_count_but_adds_to_the_context(
     read = started()
     assert answer(read, A, OLD) == answer(read, B, NEW, complete=False) == []
     assert answer(read, C, OLD) == [Send(A, FETCH)]
-    assert answer(read, A, OLD) == done(NEW, B)
+    assert answer(read, A, OLD) == done(NEW, A)
 
 
 def test_removed_owner_is_replaced_together_with_its_ticket():
@@ -242,7 +257,7 @@ def test_coordinator_repairs_nothing_after_clocks_have_differed():
     reply(at, first, fetched(first, None))
     (again,) = reply(at, second, fetched(second))
     (end,) = reply(at, again, fetched(again, None))
-    assert to_client([end]) == answer_of(OLD, second.node)
+    assert to_client([end]) == answer_of(OLD, first.node)
     assert reply(at, third, fetched(third, NEW)) == []
     assert not any(at.on_tick(tick / 10, WALL) for tick in range(2, 50)) and at.is_idle
 
