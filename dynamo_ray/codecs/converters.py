@@ -196,6 +196,8 @@ class Dictionary(Converter):
             key(name, storing, "'s key {!r:.60}", name): item(one, storing, "[{!r:.60}]", name)
             for name, one in value.items()
         }
+        if (metadata := objects.metadata_of(value)) is not None:
+            return objects.with_metadata(entries, metadata)
         if self.kind is defaultdict:
             return defaultdict(getattr(value, "default_factory", None), entries)
         return entries if self.kind is dict else self.kind(entries)

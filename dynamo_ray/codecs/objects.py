@@ -112,6 +112,17 @@ def is_leaf_type(kind: type) -> bool:
     return arrays.is_numpy(kind) or tables.is_table(kind) or tensors.is_tensor(kind)
 
 
+def metadata_of(value: Any) -> Any:
+    """Return the format versions that PyTorch attaches to a `state_dict()`, or None."""
+    return getattr(value, "_metadata", None) if type(value) is OrderedDict else None
+
+
+def with_metadata(entries: dict[Any, Any], metadata: Any) -> OrderedDict[Any, Any]:
+    state = OrderedDict(entries)
+    vars(state)["_metadata"] = metadata
+    return state
+
+
 def _pack(document: Any) -> bytes:
     return bytes(msgpack.packb(document, default=_big_int, buf_size=1024))
 
@@ -152,6 +163,8 @@ def _to_document(value: Any, buffers: list[memoryview], depth: int) -> Any:
     elif kind is OrderedDict or kind is Counter:
         tag = Tag.COUNTER if kind is Counter else Tag.ORDERED_DICT
         fields = [_to_document(dict(value), buffers, depth)]
+        if (metadata := metadata_of(value)) is not None:
+            fields.append(_to_document(metadata, buffers, depth + 1))
     elif kind is defaultdict:
         factory = next((n for n, one in _FACTORIES.items() if one is value.default_factory), "")
         tag, fields = Tag.DEFAULT_DICT, [factory, _to_document(dict(value), buffers, depth)]
@@ -325,6 +338,8 @@ class _Reader:
                 return deque(rest, limit)
             case [Tag.ORDERED_DICT, dict(entries)]:
                 return OrderedDict(entries)
+            case [Tag.ORDERED_DICT, dict(entries), metadata]:
+                return with_metadata(entries, metadata)
             case [Tag.COUNTER, dict(entries)]:
                 return Counter(entries)
             case [Tag.DEFAULT_DICT, str(factory), dict(entries)]:

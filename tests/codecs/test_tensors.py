@@ -213,3 +213,11 @@ def test_torch_is_imported_only_to_decode_a_tensor():
         assert objects.encode(objects.decode(data)) == data
     """
     subprocess.run([sys.executable, "-c", program], check=True, timeout=280)
+
+
+def test_module_loads_a_stored_state_dict_as_its_present_format(torch):
+    from torch.ao.quantization import MinMaxObserver
+
+    loaded = MinMaxObserver()
+    loaded.load_state_dict(decode(encode(MinMaxObserver(eps=2**-12).state_dict())))
+    assert loaded.eps.item() == 2**-12

@@ -81,3 +81,9 @@ def test_tensors_keep_their_stored_form(monkeypatch: pytest.MonkeyPatch) -> None
         ("float32", [1], True, True, bytes.fromhex("0000c03f")),
         ("bool", [], False, False, b"\x01"),
     ]
+
+
+def test_metadata_of_a_state_dict_keeps_its_stored_form():
+    state = codec("objects").decode(stored := (SAMPLES / "state_dict").read_bytes())
+    assert (state, state._metadata) == (OrderedDict(eps=0.5), {"": {"version": 3}})
+    assert codec("objects").encode(state) == stored
