@@ -26,7 +26,9 @@ def copy_containers(value: Any) -> Any:
         }
     if kind is list or kind is tuple:
         return kind(value if plain.issuperset(map(type, value)) else map(copy_containers, value))
-    return copy(value) if isinstance(value, dict | deque | set) else value
+    if kind is deque:
+        return deque(map(copy_containers, value), value.maxlen)
+    return copy(value) if isinstance(value, dict | set) else value
 
 
 def refuse_erased(unknown: list[tuple[Any, Any]], erased: set[Any] | None, schema: Any) -> None:

@@ -253,7 +253,7 @@ class PydanticField(Converter):
     def convert(self, value: Any, storing: bool) -> Any:
         if not storing:
             valid = validate_copy(self.adapter.validate_python, value)
-            if isinstance(value, list | dict):
+            if isinstance(value, list | deque | dict):
                 self._refuse_dropped_fields(value, valid)
             return valid
         valid = construct(self.adapter.validate_python, value)
@@ -262,7 +262,9 @@ class PydanticField(Converter):
             with suppress(TypeError):
                 objects.encode(value)
                 return value
-        return construct(self.adapter.dump_python, valid, mode="json")
+        stored = construct(self.adapter.dump_python, valid, mode="json")
+        is_bounded = isinstance(valid, deque) and valid.maxlen is not None and type(stored) is list
+        return deque(stored, valid.maxlen) if is_bounded else stored
 
     def _refuse_dropped_fields(self, stored: Any, valid: Any) -> None:
         """Raise MismatchError if `stored` has an unknown field that writing `valid` would erase."""

@@ -3,8 +3,8 @@
 import dataclasses
 import inspect
 import re
-import sys
 import typing
+from annotationlib import Format, get_annotations
 from collections import Counter, OrderedDict, abc, defaultdict, deque
 from enum import Enum
 from functools import lru_cache
@@ -12,9 +12,11 @@ from pathlib import PurePath
 from types import NoneType, UnionType
 from typing import Any, get_args, get_origin
 
-from dynamo_ray.codecs import arrays, converters, objects, records, redefined, times
+from dynamo_ray.codecs import arrays, converters, objects, records, redefined
 from dynamo_ray.codecs.converters import Converter, MismatchError
 from dynamo_ray.codecs.erased_fields import schemas
+from dynamo_ray.codecs.hints import bound, field_types
+from dynamo_ray.codecs.round_trips import check_same, is_model, is_plain
 from dynamo_ray.errors import BadRequestError, WrongTypeError
 
 _COLLECTIONS: dict[Any, tuple[type, ...]] = {
@@ -32,9 +34,9 @@ _NO_CLASSES = redefined.Classes(())
 class TypedCodec:
     """Encodes the values of one Python type in the msgpack-based format of the "objects" codec.
 
-    `reads_back` is True if a union or a validator could change or refuse a value during decoding.
-    `encode` then decodes its own output, to check that the value round-trips. It refuses all
-    values once the fields of one of its `classes` have changed.
+    `reads_back` is True if a union or a class's own code could change or refuse a value during
+    decoding. `encode` then decodes its own output, to check that the value round-trips. It refuses
+    all values once the fields of one of its `classes` have changed.
     """
 
     name: str
@@ -50,7 +52,7 @@ class TypedCodec:
         try:
             data = objects.encode(self.converter.convert(value, True))
             if self.reads_back:
-                _check_same(value, self._read_back(data), "value")
+                check_same(value, self._read_back(data), "value")
         except MismatchError as error:
             raise WrongTypeError(self.explain(error)) from error
         except (BadRequestError, TypeError, AttributeError) as error:
@@ -72,7 +74,7 @@ class TypedCodec:
         except MismatchError as error:
             raise WrongTypeError(
                 f"{self.name} does not accept its own fields when they are read back; its"
-                " validators and __post_init__ must accept what they produce, and any field that"
+                " constructor and validators must accept what they produce, and any field that"
                 f" was set later ({error})"
             ) from error
 
@@ -126,6 +128,10 @@ def _build(kind: Any, name: str) -> TypedCodec:
             f"cannot resolve the annotations of {name} ({error}); define or import their types at"
             " the top level of the module, or create the client there and pass it to the task"
         ) from error
+    except RecursionError:
+        raise BadRequestError(
+            f"{name} refers to itself with ever larger type arguments; use Any for that field"
+        ) from None
     for model in builder.models:
         model.converts = not builder.has_union_of_records
     classes = redefined.Classes(builder.classes)
@@ -136,21 +142,12 @@ def _name(kind: Any) -> str:
     return kind.__name__ if isinstance(kind, type) else re.sub(r"[\w<>]+\.(?!\.)", "", repr(kind))
 
 
-def _is_model(kind: type) -> bool:
-    return issubclass(kind, getattr(sys.modules.get("pydantic"), "BaseModel", ()))
-
-
 class _Scope(typing.NamedTuple):
-    """The context for resolving a type annotation: field name, TypeVar values, pydantic config."""
+    """The context of a type annotation: its field, what stands for a class or alias, the config."""
 
     field: str
-    variables: dict[Any, Any]
+    names: dict[Any, Any]  # by `Self`, or by the text of a forward reference
     config: Any = None  # None outside a class of pydantic
-
-    def resolve(self, args: tuple[Any, ...]) -> tuple[Any, ...]:
-        return tuple(
-            self.variables.get(arg, Any) if isinstance(arg, typing.TypeVar) else arg for arg in args
-        )
 
 
 class _Builder:
@@ -170,20 +167,24 @@ class _Builder:
         if kind is Any or kind is object:
             return Converter()
         if isinstance(kind, typing.TypeVar):
-            return self.build(scope.variables.get(kind, Any), scope._replace(variables={}))
+            return self.build(kind.__default__ if kind.has_default() else Any, scope)
+        if kind is typing.Self and kind in scope.names:
+            return self.build(scope.names[kind], scope)
         if isinstance(kind, typing.NewType):
             return self.build(kind.__supertype__, scope)
         if type(kind).__name__ == "TypeAliasType":
             return self._alias(kind, args, scope)
         if isinstance(kind, str | typing.ForwardRef):
             name = getattr(kind, "__forward_arg__", kind)
-            if name not in scope.variables:
+            if name not in scope.names:
                 raise NameError(f"name {name!r} is not defined")
-            return self.build(scope.variables[name], scope)
+            return self.build(scope.names[name], scope)
         if args and getattr(kind, "__name__", None) in _QUALIFIERS:
             return self.build(args[0], scope)
         if kind is typing.Literal:
-            self.classes += [type(arg) for arg in args if isinstance(arg, Enum)]
+            enums = [type(arg) for arg in args if isinstance(arg, Enum)]
+            self.classes += enums
+            self.reads_back |= bool(enums)  # a member's value may be a choice too
             return converters.Choice(args)
         if kind is UnionType:
             members = [self.build(arg, scope) for arg in args if arg is not NoneType]
@@ -226,6 +227,7 @@ class _Builder:
             return converters.Dictionary(self._hashable(key, scope), self.build(item, scope), made)
         if issubclass(kind, Enum):
             self.classes.append(kind)
+            self.reads_back |= not is_plain(kind)
             by_value = scope.config and scope.config.get("use_enum_values")
             return converters.EnumMember(kind, bool(by_value))
         if objects.is_leaf_type(kind):
@@ -233,20 +235,18 @@ class _Builder:
                 if isinstance(scalar, type) and arrays.is_numpy(scalar):
                     return converters.Array(kind, scalar)
             return converters.Leaf(kind)
-        args = scope.resolve(args)
         return self._known(kind, args) or self._record(kind, args)
 
     def _known(self, kind: Any, args: tuple[Any, ...]) -> Converter | None:
         return next((built for key, built in self._named if key == (kind, args)), None)
 
     def _alias(self, kind: Any, args: tuple[Any, ...], scope: _Scope) -> Converter:
-        args = scope.resolve(args)
         if known := self._known(kind, args):
             return known
         alias = converters.OneOf([], is_optional=False)
         self._named.append(((kind, args), alias))
-        target = kind.__value__[args] if args else kind.__value__
-        alias.members.append(self.build(target, scope._replace(variables={kind.__name__: kind})))
+        inner = scope._replace(names=scope.names | {kind.__name__: kind})
+        alias.members.append(self.build(bound(kind.__value__, kind, args), inner))
         return alias
 
     def _hashable(self, hint: Any, scope: _Scope) -> Converter:
@@ -260,44 +260,27 @@ class _Builder:
 
     def _record(self, kind: Any, args: tuple[Any, ...]) -> Converter | None:
         record: records.Record
-        if _is_model(kind):
+        if is_model(kind):
             record, hints = _model(kind)
         elif hasattr(kind, "__required_keys__"):
-            record, hints = _typed_dict(kind)
+            record, hints = _typed_dict(kind, args)
         elif dataclasses.is_dataclass(kind) or hasattr(kind, "_field_defaults"):
-            record, hints = _dataclass(kind)
+            record, hints = _dataclass(kind, args)
         else:
             return None
         self._named.append(((kind, args), record))
         self.classes.append(kind)
-        self.reads_back |= _may_change_fields(kind, hints)
-        variables = dict(zip(getattr(kind, "__parameters__", ()), args, strict=False))
+        self.reads_back |= not is_plain(kind, hints)
+        names = {typing.Self: kind[args] if args else kind}
         config = records.pydantic_config(kind)
         for name, hint in hints.items():
-            scope = _Scope(f"{_name(kind)}.{name}", variables, config)
+            scope = _Scope(f"{_name(kind)}.{name}", names, config)
             record.fields[name] = self.build(hint, scope)
         if isinstance(record, records.Model):
             self.models.append(record)
             record.may_hold_typed_dict = any(type(one) is records.Record for _, one in self._named)
             record.may_hold_union_of_records = self.has_union_of_records
         return record
-
-
-def _may_change_fields(kind: Any, names: abc.Iterable[str]) -> bool:
-    """Return whether creating an instance of a record class may check or change its fields."""
-    return (
-        hasattr(kind, "__post_init__")
-        or hasattr(kind, "__pydantic_validator__")
-        or (issubclass(kind, tuple) and "_fields" not in vars(kind))  # it may override __new__
-        or any(isinstance(getattr(kind, name, None), property) for name in names)
-    )
-
-
-def _hints(kind: Any) -> dict[str, Any]:
-    try:
-        return typing.get_type_hints(kind, include_extras=True)
-    except NameError:  # a local class can refer to itself
-        return typing.get_type_hints(kind, localns={kind.__name__: kind}, include_extras=True)
 
 
 def _check_annotated(kind: Any, names: abc.Iterable[str], hints: dict[str, Any]) -> None:
@@ -314,8 +297,9 @@ def _model(kind: Any) -> tuple[records.Record, dict[str, Any]]:
     return records.Model(kind), {name: one.annotation for name, one in kind.model_fields.items()}
 
 
-def _typed_dict(kind: Any) -> tuple[records.Record, dict[str, Any]]:
-    record, hints = records.Record(), _hints(kind)
+def _typed_dict(kind: Any, args: tuple[Any, ...]) -> tuple[records.Record, dict[str, Any]]:
+    record = records.Record()
+    hints = field_types(kind, args, get_annotations(kind, format=Format.FORWARDREF))
     _check_annotated(kind, kind.__required_keys__ | kind.__optional_keys__, hints)
     record.required = set(kind.__required_keys__)
     # __required_keys__ overlooks the qualifiers in annotations that are strings.
@@ -329,10 +313,11 @@ def _typed_dict(kind: Any) -> tuple[records.Record, dict[str, Any]]:
     return record, hints
 
 
-def _dataclass(kind: Any) -> tuple[records.Record, dict[str, Any]]:
+def _dataclass(kind: Any, args: tuple[Any, ...]) -> tuple[records.Record, dict[str, Any]]:
     redefined.check_bases(kind)
     names = kind._fields if hasattr(kind, "_fields") else [f.name for f in dataclasses.fields(kind)]
-    parameters, hints = dict(inspect.signature(kind).parameters), _hints(kind)
+    parameters = dict(inspect.signature(kind, annotation_format=Format.FORWARDREF).parameters)
+    hints = field_types(kind, args, names)
     if any(typing.NamedTuple in vars(one).get("__orig_bases__", ()) for one in kind.__mro__):
         _check_annotated(kind, names, hints)
     hints = {name: hints.get(name, Any) for name in names}
@@ -356,57 +341,3 @@ def _dataclass(kind: Any) -> tuple[records.Record, dict[str, Any]]:
         del hints[records.EXTRA_FIELDS]
     record.required = required & hints.keys()
     return record, hints
-
-
-def _parts(value: Any) -> dict[Any, Any] | None:
-    """Return {index or name: item} for a list, tuple, dict, dataclass or model, or else None."""
-    if isinstance(value, list | tuple | deque):
-        return dict(enumerate(value))
-    if dataclasses.is_dataclass(value):
-        return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
-    if _is_model(type(value)):
-        fields = {name: getattr(value, name) for name in type(value).model_fields}
-        if value.model_config.get("use_enum_values"):  # which pydantic does not apply to defaults
-            fields |= {name: one.value for name, one in fields.items() if isinstance(one, Enum)}
-        return fields | (value.model_extra or {})
-    return value if isinstance(value, dict) else None
-
-
-def _check_same(value: Any, back: Any, path: str) -> None:
-    """Raise BadRequestError unless the decoded copy `back` equals `value`. NaNs are equal."""
-    if type(value) is list and objects.PLAIN.issuperset(map(type, value)):
-        if type(back) is list and value == back:
-            return
-    parts, parts_back = _parts(value), _parts(back)
-    if parts is None or parts_back is None:
-        if _is_same_leaf(value, back):
-            return
-    elif _is_same_class(value, back) and parts.keys() == parts_back.keys():
-        for key, part in parts.items():
-            _check_same(part, parts_back[key], f"{path}[{key!r:.60}]")
-        return
-    if not _is_same_class(value, back):
-        raise BadRequestError(
-            f"{path} would be read back as {type(back).__name__}, not {type(value).__name__};"
-            " convert it, or give each class of a union a Literal field that identifies it"
-        )
-    raise BadRequestError(
-        f"{path} would be read back changed; use a plain type, and validators that leave a valid"
-        " value as it is"
-    )
-
-
-def _is_same_class(value: Any, back: Any) -> bool:
-    return (
-        type(value) is type(back)
-        or (type(value) in objects.DICTS and isinstance(back, dict))
-        or redefined.is_same_definition(type(value), type(back))
-    )
-
-
-def _is_same_leaf(value: Any, back: Any) -> bool:
-    value = times.from_pandas(value)
-    kind = type(value)
-    if kind is type(back) and kind not in objects.PLAIN and objects.is_leaf_type(kind):
-        return objects.encode(value) == objects.encode(back)
-    return bool(value == back or (value != value and back != back))
