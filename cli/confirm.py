@@ -2,7 +2,7 @@
 
 import sys
 
-from . import render
+from . import render, streams
 from .exits import CommandError, Exit, UsageError
 from .interrupts import immediate_interrupt
 from .options import Change
@@ -20,6 +20,8 @@ def confirmed(change: Change, plan: str) -> bool:
         return not change.dry_run
     if sys.stdin is None or not sys.stdin.isatty():
         raise UsageError("cannot ask for confirmation without a terminal; add --yes")
+    if streams.STDERR in streams.errors:  # nobody would see the question
+        raise CommandError(Exit.FAILED, UNCHANGED)
     try:
         with immediate_interrupt():
             is_agreed = _answer("Do it? [y/N]: ")

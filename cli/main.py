@@ -129,7 +129,7 @@ def run(arguments: Sequence[str] | None = None) -> NoReturn:
             _show_as_json(ExitStatus(Exit.USAGE, usage_error()))
         _exit(ending.code)
     except BaseException as error:
-        _exit(_report_error(error), getattr(error, "errno", None))
+        _exit(_report_error(error), error)
     _exit(Exit.OK)
 
 
@@ -158,15 +158,11 @@ def _show_as_json(ending: ExitStatus) -> None:
             render.show_json({"schema": "dynamo_ray.error/1", **fields}, pretty=False)
 
 
-def _exit(code: Any, reported_errno: int | None = None) -> NoReturn:
-    try:
-        # Typer's wrapper hides a broken pipe, which Python would then report as it exits.
-        getattr(sys.stdout, "wrapped", sys.stdout).flush()
-    except BrokenPipeError:
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-    except OSError as error:
-        if error.errno != reported_errno:  # an earlier write may have failed in the same way
-            log(f"error: cannot write to the standard output: {error.strerror or error}")
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        code = code or Exit.FAILED
+def _exit(code: Any, reported: BaseException | None = None) -> NoReturn:
+    for number, error in streams.lost().items():
+        is_result = number in streams.results
+        if error is not reported:
+            log(f"{'error' if is_result else 'warning'}: {error.strerror}")
+        if is_result:
+            code = code or Exit.FAILED
     raise SystemExit(int(code or 0))

@@ -14,6 +14,7 @@ import typer
 import dynamo_ray
 from dynamo_ray.profiles.files import user_path
 
+from . import streams
 from .completion import completer_for
 from .exits import UsageError
 from .help import Command, Group
@@ -28,6 +29,11 @@ SETTINGS = {"ignore_unknown_options": True}
 ONLY_READ = {
     *("get", "keys", "wait", "dump", "where", "verify", "status", "logs", "top", "ui", "metrics"),
     *("staleness", "ring", "ring plan", "ring transfers", "repair status"),
+}
+# The commands that fail if their output is lost, because they have no other effect.
+ONLY_PRINT = ONLY_READ - {"wait", "dump"} | {
+    *("clusters", "token", "usage", "activity", "version", "data inspect", "data verify"),
+    *("backup list", "backup verify", "sim run", "sim soak"),
 }
 _KEYWORD = inspect.Parameter.KEYWORD_ONLY
 
@@ -128,6 +134,8 @@ def _expand_groups(function: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(function)
     def call(ctx: typer.Context, **kwargs: Any) -> Any:
         kwargs = {name: _expanded(value) for name, value in kwargs.items()}
+        if ctx.invoked_subcommand is None:
+            streams.results = _result_streams(_typed_name(ctx), kwargs)
         timeout_s = kwargs["timeout"] if _was_typed(ctx, "timeout") else None
         for name, group in groups.items():
             kwargs[name] = _build_group(group, kwargs, ctx.obj)
@@ -148,6 +156,22 @@ def _expand_groups(function: Callable[..., Any]) -> Callable[..., Any]:
     vars(call)["__signature__"] = inspect.Signature(parameters)
     call.__annotations__ = {one.name: one.annotation for one in parameters}
     return call
+
+
+def _result_streams(name: str, given: dict[str, Any]) -> set[int]:
+    """Return the streams without whose output a command with these arguments is of no use."""
+    if given.get("dry_run"):  # plans go to stderr
+        return {streams.STDOUT, streams.STDERR}
+    match name:
+        case "dump":
+            only_prints = given["file"] == "-"
+        case "settings":
+            only_prints = not given["values"]
+        case "redis":
+            only_prints = given["port"] is None
+        case _:
+            only_prints = name in ONLY_PRINT
+    return {streams.STDOUT} if only_prints else set()
 
 
 def _was_typed(ctx: typer.Context, name: str) -> bool:

@@ -143,7 +143,9 @@ async def _run(
             if "exited" not in job.reports:
                 seen_at = now_s()
             elif now_s() > seen_at + LINGER_S:
-                _log(f"the command has exited; holding {name} until its background processes end")
+                render.log(
+                    f"the command has exited; holding {name} until its background processes end"
+                )
                 seen_at = float("inf")
             await asyncio.wait({ended, gone}, timeout=CHECK_S, return_when=asyncio.FIRST_COMPLETED)
         if "failed" in job.reports:
@@ -153,7 +155,7 @@ async def _run(
                 kill_at = min(kill_at, now_s() + GONE_S)
             job.end_at(0, kill_at)
             cause = f"the lock {name} is lost: {gone.result() if gone.done() else _why_lost(held)}"
-            _log(f"{cause}; terminating the command", "red")
+            render.log(f"{cause}; terminating the command", "red")
             await asyncio.wait({ended}, timeout=max(0, kill_at - now_s()))
         elif "ended" in job.reports:
             return job.reports["exited"]
@@ -162,11 +164,6 @@ async def _run(
         f"the command was terminated because {cause}; check what {render.quoted(argv[0])} left "
         "unfinished before you run it again",
     )
-
-
-def _log(text: str, style: str = "") -> None:
-    with suppress(OSError):  # a closed terminal or pipe must not end the job
-        render.log(text, style)
 
 
 def _held_by(holder: bytes) -> str:

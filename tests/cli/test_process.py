@@ -119,7 +119,11 @@ def test_closed_output_pipe_causes_no_traceback(carts: Threaded, monkeypatch, un
             "error: the standard input cannot be read: Bad file descriptor; pass the value as an "
             "argument, or in a readable file with -f\n",
         ),
-        ("ring --json >/dev/full", 1, "error: No space left on device\n"),
+        (
+            "ring --json >/dev/full",
+            1,
+            "error: cannot write to the standard output: No space left on device\n",
+        ),
     ],
 )
 def test_closed_or_full_standard_streams_cause_no_traceback(
