@@ -1,5 +1,6 @@
 """The `keys` command, which lists the keys with a given prefix."""
 
+import re
 import sys
 from contextlib import suppress
 from typing import Any
@@ -12,6 +13,8 @@ from ..options import EXACT, JSON, QUORUM, TIMEOUT, Target, argument, flag, key_
 from . import other_kinds
 
 PATTERN = "*"  # the wildcard of other stores, as in `keys 'cart:*'`
+# What ends a line for some reader, such as Python's `splitlines`, and NUL, which shells drop.
+BREAKS_LINE = re.compile(rb"[\0\n-\r\x1c-\x1e]|\xc2\x85|\xe2\x80[\xa8\xa9]")
 
 
 async def keys(
@@ -35,7 +38,8 @@ async def keys(
     """List the keys that begin with PREFIX, one per line, sorted bytewise.
 
     The time taken depends on the number of matching keys, not on the total number of keys. With
-    --json, each line is a JSON object.
+    --json, each line is a JSON object. Without it, a pipe or file gets no key that has a line break
+    or a NUL, and the exit code is then 9.
     """
     options: dict[str, Any] = {"limit": limit, "partial": partial, "timeout_s": timeout}
     options["after"] = key_bytes(after) if after else None
@@ -44,14 +48,16 @@ async def keys(
             found = key_space(client, exact).keys(key_bytes(prefix), **options)
         else:
             found = redis_databases.Listing(client, db, key_bytes(prefix), **options)
-        is_empty = True
+        is_empty, is_terminal, left_out = True, sys.stdout.isatty(), list[bytes]()
         with suppress(BrokenPipeError):  # the reader has closed the pipe
             async for key in found:
                 is_empty = False
                 if as_json:
                     render.show_json(render.named("key", key), pretty=False)
-                elif sys.stdout.isatty():
+                elif is_terminal:
                     render.show(printable(key))
+                elif BREAKS_LINE.search(key):
+                    left_out.append(key)
                 else:
                     sys.stdout.buffer.write(key + b"\n")
         if is_empty:  # not before, so that keys which were stored there by mistake can be found
@@ -67,6 +73,17 @@ async def keys(
             "too few nodes answered, so some keys may be missing from the list; "
             "check `dynamo-ray status`",
         )
+    check_none_left_out(left_out, "a line break or a NUL")
+
+
+def check_none_left_out(left_out: list[bytes], cause: str) -> None:
+    """Raise CommandError if a listing lacks keys whose lines could be taken for other keys."""
+    if left_out:
+        raise CommandError(
+            Exit.DEGRADED,
+            f"{len(left_out):,} key(s) with {cause} are left out, because a script would take them"
+            f" for other keys, for example {example(left_out[0], 60)}; --json lists all",
+        )
 
 
 def key_space(client: Any, exact: bool) -> Any:
@@ -74,8 +91,28 @@ def key_space(client: Any, exact: bool) -> Any:
 
 
 def printable(key: bytes) -> str:
-    text = key.decode(errors="backslashreplace")
-    return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
+    """Return a key as one line for people to read. No two keys give the same line."""
+    text = key.decode(errors="surrogateescape")
+    if text.isprintable() and "\\" not in text:
+        return text
+    return "".join(map(_escaped, text, text[1:] + " ", strict=False))
+
+
+def _escaped(char: str, following: str) -> str:
+    if char == "\\":  # it is doubled only where it would read as an escape
+        return char * (1 + (following in "\\nrtxuU" or not following.isprintable()))
+    if "\udc80" <= char <= "\udcff":  # a byte that is not UTF-8
+        return f"\\x{ord(char) & 0xFF:02x}"
+    if char.isprintable():
+        return char
+    return f"\\u{ord(char):04x}" if "\x80" <= char <= "\xff" else ascii(char)[1:-1]
+
+
+def example(key: bytes, width: int = 20) -> str:
+    """Return the beginning of a key, quoted if it could pass for several among other examples."""
+    text = printable(key)
+    text = text if len(text) <= width else text[: width - 1] + "…"
+    return "'" + text.replace("'", "\\'") + "'" if {*text} & {*" ,'"} else text
 
 
 def no_keys_text(

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from .. import render
 from ..connect import connected
 from ..exits import Exit
+from ..keys.list_keys import example
 from ..options import JSON, Target
 from .repair import PARTITION, check_partition
 
@@ -75,7 +76,7 @@ def _show_votes(votes: VoteComparison) -> None:
         same = votes.keys - votes.split
         render.show(f"{same:,} of {votes.keys:,} exact keys are the same at a majority of owners")
     if votes.split:
-        examples = ", ".join(render.preview(key, 20) for key in votes.examples[:EXAMPLES_SHOWN])
+        examples = ", ".join(map(example, votes.examples[:EXAMPLES_SHOWN]))
         render.warn(f"the others, for example {examples}, become the same at their next read")
     for names, partitions in _by_owners(votes.lacking).items():
         render.warn(f"{names} did not vote on exact keys of {partitions:,} partitions")
@@ -88,7 +89,7 @@ def _show_votes(votes: VoteComparison) -> None:
 
 def _difference_row(one: Difference) -> tuple[str, ...]:
     lacking = " ".join(f"{name}:{count:,}" for name, count in one.lacking.items() if count)
-    examples = [render.preview(key, 20) for key in one.examples[:EXAMPLES_SHOWN]]
+    examples = [*map(example, one.examples[:EXAMPLES_SHOWN])]
     examples += [""] * (EXAMPLES_SHOWN - len(examples))
     return str(one.partition), f"{one.keys:,}", lacking or "-", *examples
 
