@@ -20,6 +20,7 @@ from dynamo_ray.add_ons.crdt.key import CrdtKey, RawClient
 from dynamo_ray.add_ons.crdt.logic import entries
 from dynamo_ray.add_ons.crdt.logic.value import Kind
 from dynamo_ray.add_ons.crdt.payloads import check_plain, dict_of
+from dynamo_ray.add_ons.crdt.read_only import assignable, read_only
 from dynamo_ray.client.arguments import Key, key_bytes, keys_bytes, ttl_ms_of
 from dynamo_ray.client.transport.batching import BatchOptions
 from dynamo_ray.errors import DynamoError, WrongTypeError
@@ -154,9 +155,24 @@ class AsyncSharedDict(_AsyncShared):
         return dict_of((await self._key.read()).entries())
 
     async def get(self, field: str, default: Any = None) -> Any:
-        """Return the value of a field, or `default` if there is none."""
+        """Return the value of a field, or else `default`. A stored list or dict is read-only."""
+        value = await self._look_up(field)
+        return default if value is NO_DEFAULT else assignable(value)
+
+    async def _look_up(self, field: str) -> Any:
         is_wanted = entries.remove_fields({field}).removes
-        return dict_of(filter(is_wanted, (await self._key.read()).entries())).get(field, default)
+        found = filter(is_wanted, (await self._key.read()).entries())
+        return dict_of(found, read_only).get(field, NO_DEFAULT)
+
+    async def _read_only(self) -> dict[str, Any]:
+        return dict_of((await self._key.read()).entries(), read_only)
+
+    async def _setdefault(self, field: str, default: Any) -> Any:
+        if (value := await self._look_up(field)) is not NO_DEFAULT:
+            return value
+        checked = checked_fields({field: default}, await self._key.max_bytes())
+        await self._key.apply(entries.assign_defaults(checked, runtime.wall_ms()))
+        return read_only(*checked.values())
 
     async def update(
         self, other: Mapping[str, Any] | Iterable[tuple[str, Any]] = (), /, **fields: Any

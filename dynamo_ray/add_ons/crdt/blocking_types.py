@@ -215,8 +215,9 @@ class SharedDict(_Shared, MutableMapping[str, Any]):
     """A dict with str keys that many programs can change at once (`client.shared_dict`).
 
     A value is None, a bool, int, float, str or bytes, or a list or dict of these. A field can also
-    hold a Python `set`. Each lookup fetches the whole dict and returns a copy of the value; `read`
-    returns all fields at once. Errors are the same as for SharedSet.
+    hold a Python `set`. Each lookup fetches the whole dict, and its value is read-only: to change a
+    list or dict, assign a changed `copy()`. `read` returns a plain copy of all fields. Errors are
+    the same as for SharedSet.
 
     Changes of different fields never conflict. An assignment first reads the field, and replaces
     the values that it finds. Concurrent assignments can therefore leave several values in a field.
@@ -237,6 +238,15 @@ class SharedDict(_Shared, MutableMapping[str, Any]):
             raise KeyError(field)
         return value
 
+    def setdefault(self, key: str, default: Any = None) -> Any:
+        """Return the value of a field, after storing `default` there if it has none.
+
+        A set is returned as its handle, so its changes are stored. A list or dict is read-only.
+        The default replaces no concurrent assignment, except that a set wins over other types.
+        """
+        value = self._call(AsyncSharedDict._setdefault, key, _detached(default))
+        return self.set(key) if isinstance(value, frozenset) else value
+
     def __iter__(self) -> Iterator[str]:
         return iter(self.read())
 
@@ -253,11 +263,13 @@ class SharedDict(_Shared, MutableMapping[str, Any]):
 
     def values(self) -> ValuesView[Any]:
         """Return the values, from one read."""
-        return self.read().values()
+        fields: dict[str, Any] = self._call(AsyncSharedDict._read_only)
+        return fields.values()
 
     def items(self) -> ItemsView[str, Any]:
         """Return the (field, value) pairs, from one read."""
-        return self.read().items()
+        fields: dict[str, Any] = self._call(AsyncSharedDict._read_only)
+        return fields.items()
 
     def __setitem__(self, field: str, value: Any) -> None:
         self.update({field: value})

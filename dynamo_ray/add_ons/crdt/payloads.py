@@ -1,6 +1,6 @@
 """Decodes and merges stored CRDTs (shared sets, dicts and flags) for gets, scans and dumps."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import msgpack
@@ -30,15 +30,15 @@ def shared_contents(value: bytes | None) -> frozenset[Item] | dict[str, Any] | b
             return FLAG in decoded.entries()
 
 
-def dict_of(entries: Iterable[Entry]) -> dict[str, Any]:
-    try:
-        return {name: unpacked(field) for name, field in fields_in(entries).items()}
-    except ValueError, TypeError:
-        raise WrongTypeError(DAMAGED) from None
-
-
 def unpacked(field: Field) -> Any:
     return msgpack.unpackb(field, strict_map_key=False) if isinstance(field, bytes) else field
+
+
+def dict_of(entries: Iterable[Entry], unpack: Callable[[Field], Any] = unpacked) -> dict[str, Any]:
+    try:
+        return {name: unpack(field) for name, field in fields_in(entries).items()}
+    except ValueError, TypeError:
+        raise WrongTypeError(DAMAGED) from None
 
 
 def merged_payload(payloads: Iterable[bytes]) -> bytes:

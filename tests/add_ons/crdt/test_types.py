@@ -1,10 +1,14 @@
 """The interfaces of shared sets, dicts and flags, with a blocking client over real sockets."""
 
+import asyncio
+import copy
 import enum
+import operator
 import pickle
 import random
 from collections.abc import MutableMapping, MutableSet
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import numpy as np
 import pytest
@@ -299,3 +303,86 @@ def test_client_remembers_only_the_most_recent_keys_that_it_opened_as_crdts(monk
     for key in (b"a", b"b", b"a", b"c"):
         opened.add(key)
     assert list(opened) == [b"a", b"c"]
+
+
+def test_set_from_setdefault_stores_its_changes(client, key):
+    groups = client.shared_dict(key)
+    for field, item in ("admins", "ada"), ("guests", "bob"), ("admins", "cy"):
+        groups.setdefault(field, set()).add(item)
+    guests = groups.setdefault("guests", set())
+    guests |= {"eve"}
+    assert groups == {"admins": {"ada", "cy"}, "guests": {"bob", "eve"}}
+
+
+@pytest.mark.parametrize(
+    "default, change, result",
+    [
+        ({"a"}, lambda other: other.set("f").add("b"), {"a", "b"}),
+        ("default", lambda other: other.update(f="assigned"), "assigned"),
+        ("later", lambda other: other.setdefault("f", "earlier"), "earlier"),
+    ],
+)
+def test_default_replaces_no_change_that_follows_its_read(
+    client, key, monkeypatch, default, change, result
+):
+    look_up = dynamo_ray.AsyncSharedDict._look_up
+
+    async def overtaken(self, field):
+        value = await look_up(self, field)
+        monkeypatch.undo()
+        await asyncio.to_thread(change, client.shared_dict(key))
+        await asyncio.sleep(0.005)
+        return value
+
+    monkeypatch.setattr(dynamo_ray.AsyncSharedDict, "_look_up", overtaken)
+    (shared := client.shared_dict(key)).setdefault("f", default)
+    assert shared["f"] == result
+    del shared["f"]
+    assert not shared
+
+
+@pytest.mark.parametrize("value", [[2, [1], {"a": []}], {0: {"b": []}, 1: [1]}], ids=type)
+def test_no_list_or_dict_of_a_lookup_takes_a_change_that_would_be_lost(cluster, client, key, value):
+    async def get():
+        where = {"address": cluster.address, "token": cluster.cluster.token}
+        async with await dynamo_ray.connect_async(**where) as other:
+            return await other.shared_dict(key).get("f")
+
+    def check(found, plain):
+        assert found == plain
+        for name in {*dir(plain)} - {"__class__", "__init__", "__delattr__"}:
+            for arguments in (), (0,), (2,), ([(5, 5)],), (0, 5):
+                changed = copy.deepcopy(plain)
+                with suppress(TypeError, ValueError, LookupError, AttributeError):
+                    getattr(changed, name)(*arguments)
+                if changed != plain:
+                    with suppress(TypeError):
+                        assert getattr(found, name)(*arguments) is not found
+                    assert found == plain, name
+        for at in plain if isinstance(plain, dict) else range(len(plain)):
+            if isinstance(plain[at], list | dict):
+                check(found[at], plain[at])
+
+    shared = client.shared_dict(key)
+    first, again = shared.setdefault("f", value), shared.setdefault("f", None)
+    lookups = shared["f"], shared.get("f"), *shared.values(), dict(shared.items())["f"]
+    for found in first, again, *lookups, asyncio.run(get()):
+        check(found, value)
+        with pytest.raises(TypeError, match="assign that to the field"):
+            found.clear()
+    with pytest.raises(TypeError):
+        (operator.iadd if isinstance(value, list) else operator.ior)(first, value)
+
+
+def test_list_or_dict_is_changed_by_assigning_a_copy(client, key):
+    shared = client.shared_dict(key)
+    shared.update(log=[[1]], options={"a": []})
+    shared["log"] += [2]
+    shared["options"] |= {"b": 1}
+    for copied in lambda one: one.copy(), copy.deepcopy, lambda x: pickle.loads(pickle.dumps(x)):
+        (log := copied(shared["log"]))[0].append(0)
+        shared["log"] = log
+    shared["same"] = shared["options"]
+    shared.get("missing", []).append(1)
+    shared.read()["log"].append("local")
+    assert shared["log"] == [[1, 0, 0, 0], 2] and shared.pop("same") == {"a": [], "b": 1}

@@ -4,7 +4,7 @@
     ()                          a flag that is set
     (field,)                    a field of a dict that holds a set, possibly an empty one
     (field, item)               an item of that set
-    (field, wall ms, packed)    a value that was assigned to the field
+    (field, wall ms, packed)    a value that was assigned to the field; a default's time is negated
 
 The shapes do not overlap, so a write of the wrong type cannot damage a key's entries.
 """
@@ -180,6 +180,12 @@ def assign(fields: Mapping[str, Field], wall_ms: int) -> Edit:
         else:
             adds += [(field,), *((field, item) for item in content)]
     return remove_fields(fields.keys())._replace(adds=tuple(adds))
+
+
+def assign_defaults(fields: Mapping[str, Field], wall_ms: int) -> Edit:
+    """Return the edit that gives missing fields a value, and replaces none that it has not seen."""
+    # With the time negated, any assignment wins over a default, and so does an earlier default.
+    return Edit(assign(fields, -wall_ms).adds)
 
 
 def remove_fields(fields: Collection[str] | None) -> Edit:
