@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import json
 import math
 from collections.abc import Sequence
-from itertools import batched
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from dynamo_ray.errors import BatchError, DynamoError, WrongTypeError
+from dynamo_ray.errors import DynamoError, WrongTypeError
 
 from .. import render
 from ..escaping import json_text
@@ -23,8 +21,6 @@ if TYPE_CHECKING:
     from dynamo_ray.resolvers import Sibling
 
 TYPE_NAMES: dict[type, str] = {frozenset: "set", dict: "dict", bool: "flag"}
-
-READ_AT_ONCE = 128  # keys, whose whole values are in memory together
 
 
 class Shown(NamedTuple):
@@ -52,9 +48,13 @@ class Shown(NamedTuple):
 
 def shown_siblings(found: Found) -> list[Shown]:
     """Return a key's concurrent values for printing, with the states of a CRDT merged into one."""
+    return shown_values(found.siblings)
+
+
+def shown_values(stored: Sequence[Sibling]) -> list[Shown]:
     from dynamo_ray.add_ons.crdt.payloads import compacted
 
-    siblings = [_shown(sibling) for sibling in compacted(found.siblings)]
+    siblings = [_shown(sibling) for sibling in compacted(tuple(stored))]
     if sum(one.is_shared for one in siblings) < 2:
         return siblings
     # They could not be merged. The contents of the readable ones are only parts of the whole.
@@ -164,38 +164,3 @@ async def delete_if_shared(
     except DynamoError:  # a delete must remain possible without a read quorum
         return None
     return await client._delete_if_shared(key, found)
-
-
-async def delete_many(
-    client: AsyncClient, keys: Sequence[bytes], **options: Any
-) -> dict[Any, Written]:
-    """Do what `client.delete_many` does, but delete CRDTs as `delete_key` does.
-
-    After a plain delete, a concurrent change could write all their items again.
-    """
-    client = client.with_options(**options)
-    done: dict[Any, Written] = {}
-    failures: dict[Any, DynamoError] = {}
-
-    async def delete(key: bytes, found: Found) -> None:
-        try:
-            if (written := await client._delete_if_shared(key, found)) is not None:
-                done[key] = written
-        except DynamoError as error:
-            failures[key] = error
-
-    for some in batched(keys, READ_AT_ONCE, strict=False):
-        try:
-            reads: dict[Any, Found] = await client.get_many(some)
-        except BatchError as error:
-            reads = error.results
-            failures |= error.failures
-        await asyncio.gather(*(delete(*one) for one in reads.items()))
-    try:
-        done |= await client.delete_many({*keys} - done.keys() - failures.keys())
-    except BatchError as error:
-        done |= error.results
-        failures |= error.failures
-    if failures:
-        raise BatchError(failures, done)
-    return done

@@ -1,12 +1,14 @@
 """The `delete` command, which deletes one key, or all keys with a prefix."""
 
+from __future__ import annotations
+
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from dynamo_ray.errors import BatchError, DynamoError
+from dynamo_ray.add_ons.rows.records import tables_within
+from dynamo_ray.errors import DynamoError, steps
 from dynamo_ray.profiles.lookup import other_cluster
 
 from .. import render
@@ -29,11 +31,13 @@ from ..options import (
 )
 from . import exact as exactly
 from . import other_kinds
-from .list_keys import key_space, keys_text, no_keys_text
+from .list_keys import example, key_space, keys_text, no_keys_text
 from .put import CONTEXT, condition, context_bytes, warn_of_degraded, written_as_json
 from .trace import Output, Traces
 
-BATCH_KEYS = 1000
+if TYPE_CHECKING:
+    from dynamo_ray.client.prefix_deletion import PrefixDeletion
+
 SHOWN = 2
 
 
@@ -60,7 +64,8 @@ async def delete(
     """Delete KEY. With --context, delete only the values seen by an earlier read.
 
     With --exact --if-version N, delete the key only if its version is N. With --prefix TEXT, count
-    the keys that begin with TEXT, ask for confirmation, and delete them all.
+    the keys that begin with TEXT, ask for confirmation, and delete them all, along with the records
+    of their tables.
 
     If KEY holds a shared set, dict or flag, fails with exit code 8 unless you add --force.
     With that or with --prefix, it is deleted as by delete_key(), so its items cannot come back.
@@ -129,8 +134,10 @@ async def _delete_prefix(
 ) -> None:
     """List the keys that start with `prefix`, ask for confirmation, and delete the listed keys.
 
-    `options` are passed to the client's `delete_many`. Raises CommandError if some deletes fail.
+    `options` are passed to the client's `with_options`. Raises CommandError if some deletes fail.
     """
+    from dynamo_ray.client.prefix_deletion import BATCH_KEYS, PrefixDeletion
+
     check_not_empty(target)
     if not change.dry_run:
         chosen(target).check_may_change()
@@ -144,23 +151,28 @@ async def _delete_prefix(
                 if len(found) % BATCH_KEYS == 0:
                     progress.at(0, f"{len(found):,} keys")
         others = await other_kinds.of_prefix(connection.client, prefix, exact)
+        client = connection.client.with_options(**options)
+        tables = [] if exact else await tables_within(client, key_bytes(prefix))
     if not found and redis_databases.is_outside_databases(key_bytes(prefix), exact):
         raise UsageError(redis_databases.NOTHING_DELETED)
     failures: dict[bytes, DynamoError] = {}
-    if found:
-        if others:
+    if found or tables:
+        if found and others:
             kind = "exact" if exact else "ordinary"
             render.log(f"note: this deletes only {kind} keys{others}", "yellow")
-        plan = f"delete {keys_text(prefix, exact, len(found))}: {_sample(found)}"
+        plan = f"delete {keys_text(prefix, exact, len(found))}"
+        plan += f": {_sample(found)}" if found else ""
+        plan += f"; drop the table{'s' * (len(tables) > 1)} {_sample(tables)}" if tables else ""
         if not confirmed(change, plan):
             return
         # Reconnect, because the user may have taken a long time to confirm.
         async with connected(target) as connection:
             if connection.client.session.cluster_id != listed:
                 raise other_cluster(connection.client.session.config.name)
-            client = connection.client
-            delete_many = client.exact.delete_many if exact else partial(shared.delete_many, client)
-            failures = await _delete(delete_many, found, options)
+            space = key_space(connection.client.with_options(**options), exact)
+            deletion = PrefixDeletion(space, key_bytes(prefix))
+            await _delete(deletion, found)
+            failures = deletion.failures
     deleted = len(found) - len(failures)
     if as_json:
         fields = {**render.named("prefix", key_bytes(prefix)), "deleted": deleted}
@@ -181,30 +193,24 @@ async def _delete_prefix(
 
 def _sample(found: Sequence[bytes]) -> str:
     ends = [*found[:SHOWN], *found[SHOWN:][-1:]]
-    some = [render.preview(key, 20) for key in ends]
+    some = [*map(example, ends)]
     return ", ".join(some) if len(found) <= SHOWN + 1 else f"{', '.join(some[:-1])}, … {some[-1]}"
 
 
-async def _delete(
-    delete_many: Any, found: Sequence[bytes], options: dict[str, Any]
-) -> dict[bytes, DynamoError]:
-    failures: dict[bytes, DynamoError] = {}
-    degraded = 0
-    with render.Progress("deleting", len(found)) as progress:
-        for at in range(0, len(found), BATCH_KEYS):
-            try:
-                done = await delete_many(found[at : at + BATCH_KEYS], **options)
-            except BatchError as error:
-                failures |= error.failures
-                done = error.results
-            except asyncio.CancelledError:
-                raise CommandError(
-                    Exit.INTERRUPTED,
-                    f"the deletion was interrupted after {at:,} of {len(found):,} keys; "
-                    "run the same command again to delete the rest",
-                ) from None
-            degraded += sum(getattr(one, "degraded", False) for one in done.values())
-            progress.at(at, f"{at:,} keys")
-    if degraded:
-        warn_of_degraded(f"{degraded:,} of the deletes")
-    return failures
+async def _delete(deletion: PrefixDeletion, found: Sequence[bytes]) -> None:
+    from dynamo_ray.client.prefix_deletion import BATCH_KEYS
+
+    with render.Progress("deleting", len(found)) as progress, steps.reported():
+        try:
+            for at in range(0, len(found), BATCH_KEYS):
+                await deletion.delete(found[at : at + BATCH_KEYS])
+                progress.at(at, f"{at:,} keys")
+            await deletion.finish()
+        except asyncio.CancelledError:
+            raise CommandError(
+                Exit.INTERRUPTED,
+                f"the deletion was interrupted after {deletion.deleted:,} of {len(found):,} keys; "
+                "run the same command again to delete the rest",
+            ) from None
+    if deletion.degraded:
+        warn_of_degraded(f"{deletion.degraded:,} of the deletes")

@@ -4,11 +4,15 @@ Each add-on declares the client methods that it needs as a Protocol, and calls t
 view of the client that bypasses the codec.
 """
 
+from collections.abc import Sequence
+from typing import Any, cast
+
 from dynamo_ray.add_ons.crdt.async_types import AsyncSharedValues
 from dynamo_ray.add_ons.crdt.blocking_types import SharedValues
-from dynamo_ray.add_ons.crdt.deleting import delete_if_shared
+from dynamo_ray.add_ons.crdt.deleting import BatchWriter, delete_if_shared, delete_many
 from dynamo_ray.add_ons.crdt.key import LazyCrdtKey
 from dynamo_ray.add_ons.first_seen.api import AsyncFirstSeen, FirstSeen
+from dynamo_ray.add_ons.rows import records
 from dynamo_ray.client.results import Found, Written
 
 
@@ -28,6 +32,13 @@ class AsyncClientAddOns(AsyncSharedValues):
 
     async def _delete_if_shared(self, key: bytes, found: Found) -> Written | None:
         return await delete_if_shared(self._raw, key, found)
+
+    async def _delete_listed(self, keys: Sequence[bytes]) -> dict[Any, Written]:
+        return await delete_many(cast(BatchWriter, self._raw), keys)
+
+    async def _forget_tables(self, prefix: bytes) -> None:
+        for table in await records.tables_within(self._raw, prefix):
+            await records.forget_if_empty(self._raw, table)
 
 
 class LazyClientAddOns(AsyncClientAddOns):

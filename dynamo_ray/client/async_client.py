@@ -32,6 +32,7 @@ from dynamo_ray.client.coding import BYTES, Coding, coding_of
 from dynamo_ray.client.exact.api import AsyncExactKeys
 from dynamo_ray.client.options import Buffer, CopyOptions, TypedCodec
 from dynamo_ray.client.overrides import restored
+from dynamo_ray.client.prefix_deletion import PrefixDeletion
 from dynamo_ray.client.ranges import AsyncRange, ScanCursor, ScanOptions
 from dynamo_ray.client.results import Found, Written, as_degraded, written_of
 from dynamo_ray.client.rewriting import RewriteReader
@@ -298,6 +299,26 @@ class AsyncClient[V = bytes](BaseClient, AsyncClientAddOns):
         valid, invalid = valid_keys(keys)
         options = self._options(self._put_options, "w", w, strict, timeout_s)
         return await self._write_many(valid, invalid, contexts, None, options)
+
+    async def delete_prefix(
+        self,
+        prefix: Key,
+        *,
+        w: int | None = None,
+        strict: bool | None = None,
+        timeout_s: float | None = None,
+    ) -> int:
+        """Delete all keys that begin with `prefix`, and return how many there were.
+
+        This drops the tables within `prefix`, with their records. A shared value is deleted as by
+        `delete_key`. Exact keys stay. The call is not atomic, and a key that is written meanwhile
+        may stay too. `timeout_s` applies to each request. Degraded deletes cause a RuntimeWarning.
+
+        Raises BadRequestError for an empty prefix, BatchError if some deletes fail, and the errors
+        of `keys`. After a failure, repeat the call.
+        """
+        client = self._raw.with_options(w=w, strict=strict, timeout_s=timeout_s)
+        return await PrefixDeletion(client, prefix).run()
 
     def keys(
         self,

@@ -80,7 +80,8 @@ LAYERS |= {
     "sim": {"sim.virtual", "admin", "server", "client", "wire", "storage", "native", RUNTIME}
     | {"sim.black_box"}
     | BASE,
-    "rows": {"actors", "client", "codecs"} | BASE,
+    "rows.records": BASE,
+    "rows": {"actors", "client", "codecs", "rows.records"} | BASE,
     "admin": {"client", "codecs.add_ons", "native", "wire", "storage", RUNTIME} | BASE,
     "monitor": {"admin", "client", "wire", "process.subprocesses"} | PROFILES | BASE,
     "cluster": {"admin", "client", "actors", "server", "wire", "storage", "profiles", "codecs"}
@@ -103,7 +104,7 @@ LAYERS |= {
     | BASE,
     "dynamo_ray": {"admin", "client", "cluster", "codecs", "resolvers", LAZY_IMPORTS} | BASE,
     "cli": {"dynamo_ray", "admin", "client", "cluster", "codecs", "codecs.add_ons", "resolvers"}
-    | {"native", "rows", "sim", "monitor", RAY_OPTIONS}
+    | {"native", "rows", "rows.records", "sim", "monitor", RAY_OPTIONS}
     | PROFILES
     | BASE,
 }
@@ -145,7 +146,7 @@ LAYERS |= {
 REGISTRATIONS = {
     "dynamo_ray/add_ons/keys.py": {"first_seen.logic"},
     "dynamo_ray/codecs/add_ons.py": {"crdt.logic", "crdt.payloads"},
-    "dynamo_ray/client/add_ons.py": {"crdt", "first_seen", "redis.logic"},
+    "dynamo_ray/client/add_ons.py": {"crdt", "first_seen", "redis.logic", "rows.records"},
     "dynamo_ray/server/coordinator/add_ons.py": {"first_seen.server", "redis.port"},
     "dynamo_ray/server/node/add_ons.py": {"crdt.erasing"},
     "dynamo_ray/admin/add_ons.py": {"crdt.logic", "crdt.restoring", "first_seen.logic"}

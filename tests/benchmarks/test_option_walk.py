@@ -15,6 +15,7 @@ from dynamo_ray.core.settings import Settings
 from tests.support.loopback import Loopback, run
 
 NOT_REPEATED = {"close", "staleness", "usage", "activity", "exact.forget_seen"}
+NOT_REPEATED |= {"delete_prefix", "exact.delete_prefix"}
 ONLY_FIND_THE_CLUSTER = {("connect", name) for name in ("name", "address", "token")}
 
 

@@ -42,6 +42,7 @@ CALLS: dict[str, Callable[[Any], Any]] = {
     "get_many": lambda client: client.get_many(MANY),
     "put_many": lambda client: client.put_many(dict.fromkeys(MANY, b"value")),
     "delete_many": lambda client: client.delete_many(MANY),
+    "delete_prefix": lambda client: client.delete_prefix("many:"),
     "keys": lambda client: all_of(client.keys("key")),
     "scan": lambda client: all_of(client.scan("key")),
     "staleness": lambda client: client.staleness(0.05),
@@ -66,6 +67,7 @@ CALLS: dict[str, Callable[[Any], Any]] = {
     "exact.delete_many": lambda client: client.exact.delete_many(MANY),
     "exact.renew_many": lambda client: client.exact.renew_many(["key"], 600),
     "exact.add_many": lambda client: client.exact.add_many({"number": 1}),
+    "exact.delete_prefix": lambda client: client.exact.delete_prefix("many:"),
     "exact.keys": lambda client: all_of(client.exact.keys("key")),
     "exact.scan": lambda client: all_of(client.exact.scan("key")),
 }

@@ -5,10 +5,13 @@ back. The emptied value is therefore stored beside it, with the expiry DELETED_M
 value only if the key is written again, and it is removed together with the tombstone.
 """
 
+import asyncio
 import warnings
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Protocol
+from itertools import batched
+from typing import Any, Protocol
 
 from dynamo_ray.add_ons.crdt.degraded import DegradedFlag
 from dynamo_ray.add_ons.crdt.encoding import decode, encode
@@ -26,6 +29,7 @@ from dynamo_ray.core.versions.context import CLOCK_AT
 from dynamo_ray.core.versions.expiry import DELETED_MS, absolute_ttl
 from dynamo_ray.errors import (
     BadRequestError,
+    BatchError,
     ClusterFullError,
     DynamoError,
     OverloadedError,
@@ -36,6 +40,7 @@ from dynamo_ray.errors import (
 )
 
 TRIES = 12
+READ_AT_ONCE = 128  # keys, whose whole values are in memory together
 RESERVED_S = 20.0  # or an interrupted call would make the deleted key exist for ever
 NO_RECORD = (
     "the shared value {key!r} is deleted without a record of its items ({error}); if another"
@@ -57,6 +62,11 @@ class Writer(HasTimeout, Protocol):
         timeout_s: float | None,
     ) -> Written: ...
     async def _write_with_retries(self, row: Row, budget: TimeBudget, /) -> Written: ...
+
+
+class BatchWriter(Writer, Protocol):
+    async def get_many(self, keys: Iterable[bytes]) -> dict[Any, Found]: ...
+    async def delete_many(self, keys: Iterable[bytes]) -> dict[Any, Written]: ...
 
 
 class Deletion:
@@ -158,6 +168,36 @@ async def delete_if_shared(client: Writer, key: bytes, found: Found) -> Written 
     await deletion.run(degraded.note(found))
     written = deletion.written
     return as_degraded(written) if written is not None and degraded.is_set else written
+
+
+async def delete_many(client: BatchWriter, keys: Sequence[bytes]) -> dict[Any, Written]:
+    """Do what `client.delete_many` does, but delete shared values as `delete_key` does."""
+    done: dict[Any, Written] = {}
+    failures: dict[Any, DynamoError] = {}
+
+    async def delete(key: bytes, found: Found) -> None:
+        try:
+            if (written := await delete_if_shared(client, key, found)) is not None:
+                done[key] = written
+        except DynamoError as error:
+            failures[key] = error
+
+    for some in batched(keys, READ_AT_ONCE, strict=False):
+        try:
+            reads = await client.get_many(some)
+        except BatchError as error:
+            reads = error.results
+            failures |= error.failures
+        shared = [one for one in reads.items() if any(map(is_shared, one[1].values))]
+        await asyncio.gather(*(delete(*one) for one in shared))
+    try:
+        done |= await client.delete_many([x for x in keys if x not in done and x not in failures])
+    except BatchError as error:
+        done |= error.results
+        failures |= error.failures
+    if failures:
+        raise BatchError(failures, done)
+    return done
 
 
 def is_deleted(found: Found) -> bool:

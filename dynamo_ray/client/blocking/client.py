@@ -166,6 +166,10 @@ class Client[V = bytes](ClientAddOns):
     def delete_many(self, keys: Iterable[Key], **options: Any) -> Any:
         return self._call_many(AsyncClient.delete_many, read_keys(keys), **options)
 
+    @wraps_async(AsyncClient.delete_prefix)
+    def delete_prefix(self, prefix: Key, **options: Any) -> Any:
+        return self._call(AsyncClient.delete_prefix, prefix, **options)
+
     @documented_like(AsyncClient.keys)
     def keys(self, prefix: Key = b"", **terms: Unpack[ScanOptions]) -> Range[bytes]:
         return self._range(Client.keys, prefix, False, terms)

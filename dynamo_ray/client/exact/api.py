@@ -5,7 +5,7 @@ Each write has a unique id, so it is applied at most once even if it is resent.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any, Literal, Unpack, overload
 
 from dynamo_ray.client.add_ons import AsyncExactAddOns, ExactAddOns
@@ -44,6 +44,7 @@ from dynamo_ray.client.exact.locks import AsyncLock, Lock
 from dynamo_ray.client.exact.operations import ExactResult, found_of
 from dynamo_ray.client.exact.writer import ExactWriter, refusal_of
 from dynamo_ray.client.options import Buffer, ExactPutManyOptions, ExactPutOptions, TimeoutOption
+from dynamo_ray.client.prefix_deletion import PrefixDeletion
 from dynamo_ray.client.ranges import AsyncRange, ExactScanOptions, Range, ScanCursor
 from dynamo_ray.client.results import ExactFound, ExactWritten
 from dynamo_ray.client.time_budget import TimeBudget
@@ -360,6 +361,19 @@ class AsyncExactKeys[V = bytes](ExactWriter, AsyncExactAddOns):
 
     # ---- prefix queries
 
+    async def delete_prefix(self, prefix: Key, *, timeout_s: float | None = None) -> int:
+        """Delete all exact keys that begin with `prefix`, and return how many there were.
+
+        The call is not atomic. `timeout_s` and the errors are as for `client.delete_prefix`.
+        """
+        return await PrefixDeletion(self._raw._with_timeout(timeout_s), prefix).run()
+
+    async def _delete_listed(self, keys: Sequence[bytes]) -> dict[Key, ExactWritten]:
+        return await self.delete_many(keys)
+
+    async def _forget_tables(self, prefix: bytes) -> None:
+        """Do nothing, because the rows of a table are ordinary keys."""
+
     def keys(
         self,
         prefix: Key = b"",
@@ -566,6 +580,10 @@ class ExactKeys[V = bytes](ExactAddOns):
     @documented_like(AsyncExactKeys.lock)
     def lock(self, key: Key, *, ttl_s: float = 30.0, wait_s: float | None = None) -> Lock:
         return Lock(self, key, ttl_s, wait_s)
+
+    @wraps_async(AsyncExactKeys.delete_prefix)
+    def delete_prefix(self, prefix: Key, **options: Any) -> Any:
+        return self._call(AsyncExactKeys.delete_prefix, prefix, **options)
 
     @documented_like(AsyncExactKeys.keys)
     def keys(self, prefix: Key = b"", **terms: Unpack[ExactScanOptions]) -> Range[bytes]:

@@ -1,7 +1,10 @@
 """Tests of `keys` and of the --prefix option of `get`, `delete` and `dump`."""
 
+from itertools import product
+
 import pytest
 
+from cli.keys.list_keys import example, printable
 from dynamo_ray.admin.scan import Reader
 from tests.cli.conftest import Command
 
@@ -165,3 +168,37 @@ def test_missing_or_conflicting_arguments_exit_2(dr: Command, arguments: tuple[s
     assert refused.code == 2 and refused.err
     for options in ((), ("--exact",)):
         assert dr("get", "key", *options).code == 0
+
+
+@pytest.mark.parametrize("options", [(), ("--exact",), ("--db", "0")])
+def test_no_line_of_keys_passes_for_another_key(dr: Command, options: tuple[str, ...]) -> None:
+    prefix = f"split{len(options)}:"
+    odd = [f"{prefix}a{char}b" for char in "\0\n\x0b\x0c\r\x1c\x1d\x1e\x85\u2028\u2029"]
+    for key in *odd, f"{prefix}a\tb \\n":
+        assert dr("put", key, "v", *["--exact"] * bool(options)).code == 0
+    listed = dr("keys", prefix, *options)
+    assert (listed.code, listed.out.decode()) == (9, f"{prefix}a\tb \\n\n")
+    assert "11 key(s)" in listed.err and "--json" in listed.err
+    whole = dr("keys", prefix, "--json", *options)
+    assert whole.code == 0 and len(whole.out.decode().splitlines()) == 12
+
+
+def test_keys_that_people_read_are_distinct_lines() -> None:
+    parts = b"\\", b"n", b"\n", b"x85", b"\x85", "\x85".encode(), b"u0085", b"d"
+    keys = {b"".join(some) for size in range(5) for some in product(parts, repeat=size)}
+    lines = set(map(printable, keys))
+    assert len(lines) == len(keys) and all(line.isprintable() for line in lines)
+    assert printable("C:\\dir é".encode()) == "C:\\dir é"
+    assert [*map(example, [b"a, b", b"a\nb", b"a"])] == ["'a, b'", "a\\nb", "a"]
+
+
+@pytest.mark.parametrize("has_rows", [True, False])
+def test_delete_prefix_drops_the_record_of_a_table(dr: Command, has_rows: bool) -> None:
+    record = "dynamo-ray:columns:table:", "--exact"
+    dr("put", record[0], "{}", "--exact")
+    if has_rows:
+        dr("put", "table:1", "{}")
+    assert "drop the table table:" in dr("delete", "--prefix", "table:", "--dry-run").err
+    assert dr("get", *record).code == 0
+    assert dr("delete", "--prefix", "table:", "--yes").code == 0
+    assert dr("get", *record).code == dr("get", "table:1").code == 3
