@@ -17,6 +17,7 @@ from ..confirm import UNCHANGED, confirmed
 from ..connect import connected
 from ..exits import CommandError, Exit, UsageError
 from ..options import JSON, NAME, Change, Target, flag, key_bytes, option, required
+from . import one_key
 
 if TYPE_CHECKING:
     from dynamo_ray.admin.backup import Backup, Listed
@@ -151,6 +152,9 @@ async def restore(
     overwrite: bool = flag("Undo later changes and deletes: the backup's values replace them."),
     only_missing: bool = flag("Undo only deletes: keys that have a value keep it."),
     prefix: str | None = option("Restore only the keys that begin with this.", metavar="TEXT"),
+    key: list[str] | None = option(
+        "Restore only this key. A dry run shows its value now and in the backup.", metavar="KEY"
+    ),
     db: int | None = redis_databases.DB,
     as_json: bool = JSON,
 ) -> None:
@@ -172,16 +176,27 @@ async def restore(
 
     if overwrite and only_missing:
         raise UsageError("--overwrite replaces the values that --only-missing keeps; give only one")
+    if len(key or ()) + bool(prefix) > 1:  # an earlier --key must not be ignored
+        raise UsageError("give one --key or one --prefix, and repeat the command for others")
+    only = key[0] if key else None
     with accessing():
         folder, found = await asyncio.to_thread(opened, backup)
     name = managed(target, name).name
     internals = await asyncio.to_thread(internals_of, name)
     keys = f"the keys that begin with {prefix!r} from " if prefix else ""
+    keys += f"the key {render.quoted(only)} from " if only else ""
     keys += "" if db is None else f"Redis database {db} of "
     how = OVERWRITING if overwrite else ONLY_MISSING if only_missing else "by merging"
     plan = f"restore {keys}{found.name} ({_sizes(found)}) into cluster {name}, {how}"
-    start = key_bytes(prefix or "")
-    if start:
+    start, of_key = key_bytes(only or prefix or ""), dict[str, Any]()
+    if only:
+        saved = await one_key.saved_values(folder, found, only, db)
+        of_key |= render.named("key", start)
+        if change.dry_run:
+            values = await one_key.compared(replace(target, cluster=name), only, db, saved)
+            values.show(only)
+            of_key["values"] = values.as_json()
+    elif start:
         with accessing():
             selection, warning = await asyncio.to_thread(described, folder, found, start, db)
         render.log(selection)
@@ -204,19 +219,21 @@ async def restore(
             only_missing=only_missing,
             prefix=start,
             database=db,
+            is_key=bool(only),
         )
+    ways_back = ("--overwrite", "--only-missing") if only else WAYS_BACK
     if as_json:
         fields = {"backup": found.name, "cluster": name, "dry_run": change.dry_run, "db": db}
         fields = done.to_dict() | fields | {"overwrite": overwrite, "prefix": prefix or ""}
-        render.show_result("backup.restore/1", **(fields | {"advice": done.advice(*WAYS_BACK)}))
-    _report(name, found, done)
+        render.show_result("backup.restore/1", **fields, **of_key, advice=done.advice(*ways_back))
+    _report(name, found, done, done.advice(*ways_back))
     if (prefix or db is not None) and not done.selected:
         redis_databases.check_prefix(prefix, True, db)
         text = none_selected(found, prefix, db)
         raise CommandError(Exit.NOT_FOUND, f"{text}; check the selection, or use another backup")
 
 
-def _report(name: str, backup: Backup, done: RestoreResult) -> None:
+def _report(name: str, backup: Backup, done: RestoreResult, advice: str) -> None:
     is_dry_run = done.comparison is not None
     kinds = {"keys": done.ordinary, "shared values": done.shared}
     kinds |= {"exact keys": done.exact.counts} if done.exact else {}
@@ -227,7 +244,7 @@ def _report(name: str, backup: Backup, done: RestoreResult) -> None:
             render.log(f"{kind}: {told}", "yellow" if counts.not_restored else "")
     if done.exact and done.exact.locks:
         render.log(f"locks: {done.exact.locks:,} left as they are")
-    if advice := done.advice(*WAYS_BACK):
+    if advice:
         render.log(advice, "yellow")
     if done.note:
         render.log(done.note)

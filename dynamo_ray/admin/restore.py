@@ -136,12 +136,14 @@ async def restore(
     only_missing: bool = False,
     prefix: bytes = b"",
     database: int | None = None,
+    is_key: bool = False,
 ) -> RestoreResult:
     """Restore the backup's keys that begin with `prefix`. With `dry_run`, only report the effect.
 
     With `overwrite`, their values replace the current ones. With `only_missing`, they go only to
     keys that have no value. Otherwise the two are merged. With a Redis `database`, only its keys
-    are restored, and `prefix` applies to the names that its clients use.
+    are restored, and `prefix` applies to the names that its clients use. With `is_key`, `prefix` is
+    a whole key, and selects no longer ones.
 
     Raises BackupRefusedError, before writing anything, if a backup file is damaged, the keys exceed
     the cluster's limits, or a merge might undo a delete or a later write. Raises UnavailableError
@@ -149,7 +151,7 @@ async def restore(
     again.
     """
     settings, undoes = cluster.config.settings, overwrite or only_missing
-    source = Source(folder, backup, prefix, settings.partitions, database)
+    source = Source(folder, backup, prefix, settings.partitions, database, is_key)
     roots, lacking, has_values = await _check(cluster, folder, source, undoes)
     async with AsyncExitStack() as stack:
         nodes = stack.enter_context(closing(peer_connections(cluster)))
@@ -248,7 +250,7 @@ async def _check(
     roots = await roots_in(source, undoes)
     async for rows in source.other_rows():
         for row in rows:
-            if is_selected(row.key, source.prefix, roots):
+            if is_selected(row.key, source, roots):
                 limits.add_exact(row, composite_of_root(root_of(row.key, roots)) is not None)
     status = await status_of(nodes.placement, _as_peer(cluster))
     limits.finish(status)
@@ -383,10 +385,12 @@ class _Restorer:
         """
         # Asking the owners is not enough: a write that only a stand-in has would outlast ours.
         held: dict[bytes, bytes] = {}
+        if self._source.is_key and not saved:
+            return held
         async for rows in reader.states(self._partition, self._source.prefix):
             is_saved = list(map(saved.__contains__, rows.keys))
             held.update(compress(zip(rows.keys, rows.states, strict=True), is_saved))
-            if counts_others:
+            if counts_others and not self._source.is_key:
                 others = list(compress(rows.states, map(not_, is_saved)))
                 self._planner.unsaved(others, self._clock())
         return held

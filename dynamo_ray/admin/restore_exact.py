@@ -31,7 +31,7 @@ from dynamo_ray.admin.exact import (
 )
 from dynamo_ray.admin.node_connections import NodeConnections
 from dynamo_ray.admin.restore_report import ExactRestoreResult, Outcome
-from dynamo_ray.admin.restore_selection import has_types_of_rows, own_prefix, quoted, selects
+from dynamo_ray.admin.restore_selection import own_prefix, quoted
 from dynamo_ray.admin.restore_source import Source
 from dynamo_ray.admin.scan import Reader
 from dynamo_ray.admin.tasks import LimitedTasks
@@ -63,14 +63,15 @@ async def roots_in(source: Source, undoes: bool) -> dict[bytes, bytes]:
         for key, *_ in rows:
             if (composite := composite_of_root(key)) is not None:
                 roots[composite] = key
-            elif key.startswith(source.prefix) and (composite := composite_of_part(key)):
+            elif source.matches(key) and (composite := composite_of_part(key)):
                 touched.add(composite)
-    if cut := [x for x in map(roots.get, touched) if x and not selects(source.prefix, x)]:
+    if cut := [x for x in map(roots.get, touched) if x and not source.selects(x)]:
+        what, whole = ("key", min(cut)) if source.is_key else ("prefix", own_prefix(min(cut)))
         raise BadRequestError(
-            "the prefix selects only a part of a first_seen set or of LangGraph's data, so nothing"
-            f" was restored; select all of it with the prefix {quoted(own_prefix(min(cut)))}"
+            f"the {what} selects only a part of a first_seen set or of LangGraph's data, so nothing"
+            f" was restored; select all of it with the {what} {quoted(whole)}"
         )
-    has_objects = any(selects(source.prefix, root) for root in roots.values())
+    has_objects = any(map(source.selects, roots.values()))
     if undoes and source.backup.exact_lost and has_objects:
         raise BackupRefusedError(
             "the backup lacks some exact keys, so its first_seen sets and LangGraph data may be"
@@ -84,8 +85,8 @@ def root_of(key: bytes, roots: dict[bytes, bytes]) -> bytes:
     return roots.get(composite_of_part(key) or b"", key) if roots else key
 
 
-def is_selected(key: bytes, prefix: bytes, roots: dict[bytes, bytes]) -> bool:
-    return selects(prefix, root_of(key, roots)) or has_types_of_rows(prefix, key)
+def is_selected(key: bytes, source: Source, roots: dict[bytes, bytes]) -> bool:
+    return source.selects(root_of(key, roots)) or source.has_types_of_rows(key)
 
 
 class ExactRestorer:
@@ -181,11 +182,10 @@ class ExactRestorer:
         return root_of(key, self._roots)
 
     def _selected(self, rows: Sequence[ExactRow], are_roots: bool) -> list[ExactRow]:
-        prefix = self._source.prefix
         return [
             row
             for row in rows
-            if is_selected(row.key, prefix, self._roots)
+            if is_selected(row.key, self._source, self._roots)
             and (composite_of_root(row.key) is not None) == are_roots
         ]
 
@@ -237,7 +237,7 @@ class ExactRestorer:
             keys = [key for key in keys if is_in_database(database, key, values.get(key))]
         roots = {key: self._root_of(key) for key in keys}
         surplus = [key for key, root in roots.items() if root in self._rewound]
-        selected = sum(selects(self._source.prefix, root) for root in roots.values())
+        selected = sum(map(self._source.selects, roots.values()))
         self._done.counts.add(Outcome.DELETED, len(surplus))
         self._done.counts.add(Outcome.ONLY_IN_CLUSTER, selected - len(surplus))
         if not self._dry_run:
@@ -247,7 +247,7 @@ class ExactRestorer:
         held = dict(zip(rows, await self._values.get([row.key for row in rows]), strict=True))
         for row in rows:
             # Rows that are not in the backup remain, and they need the current column types.
-            if held[row].version and has_types_of_rows(self._source.prefix, row.key):
+            if held[row].version and self._source.has_types_of_rows(row.key):
                 del held[row]
             elif any(is_lock(row.key, one.value, one.left_ms) for one in (row, held[row])):
                 del held[row]

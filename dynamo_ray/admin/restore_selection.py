@@ -2,10 +2,12 @@
 
 from bisect import insort
 from collections.abc import Iterator
+from contextlib import contextmanager
 
 from dynamo_ray.add_ons.keys import COLUMNS_PREFIX, composite_of_part, is_thread_or_set
 from dynamo_ray.admin.add_ons import DATABASE_PREFIXES, is_in_database
 from dynamo_ray.admin.backup import accessing
+from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.scan.listing import ExactColumns
 from dynamo_ray.errors import BackupRefusedError
 from dynamo_ray.storage import archive
@@ -64,14 +66,11 @@ def described(
     Raises BackupRefusedError if a backup file is damaged.
     """
     count, first = 0, list[bytes]()
-    try:
-        with accessing():
-            for key in _selected(folder, backup, prefix, database):
-                count += 1
-                insort(first, key)
-                del first[EXAMPLES:]
-    except StorageError as error:
-        raise BackupRefusedError(str(error)) from error
+    with _reading():
+        for key in _selected(folder, backup, prefix, database):
+            count += 1
+            insort(first, key)
+            del first[EXAMPLES:]
     names = ", ".join(map(quoted, first)) + ", …" * (count > EXAMPLES)
     text = f"the prefix selects {count:,} of the backup's keys{': ' * bool(count)}{names}"
     if count < 2 or first[0] != prefix or not is_thread_or_set(prefix):
@@ -79,6 +78,34 @@ def described(
     # The user probably means one LangGraph thread or deduplication set, but `t1` selects `t10` too.
     advice = f"to restore only that one, use the prefix {quoted(own_prefix(prefix))}"
     return text, f"{quoted(prefix)} also selects threads or sets with longer names; {advice}"
+
+
+def saved_under(
+    folder: Folder, backup: Backup, key: bytes, database: int | None = None
+) -> tuple[bytes | None, bytes | None]:
+    """Return the state of the backup's ordinary key `key`, and the value of its exact key `key`.
+
+    Raises BackupRefusedError if a backup file is damaged.
+    """
+    key = DATABASE_PREFIXES[database or 0] + key
+    partition, state, value = partition_of(key, backup.origin.partitions), None, None
+    with _reading():
+        if database is None and partition in backup.files:
+            columns = archive.read_file(folder, backup, partition)
+            state = dict(zip(columns.keys, columns.states, strict=True)).get(key)
+        if partition in backup.exact_files:
+            saved = within_database(database, archive.read_exact_file(folder, backup, partition))
+            value = dict(zip(saved.keys, saved.values, strict=True)).get(key)
+    return state, value
+
+
+@contextmanager
+def _reading() -> Iterator[None]:
+    try:
+        with accessing():
+            yield
+    except StorageError as error:
+        raise BackupRefusedError(str(error)) from error
 
 
 def quoted(key: bytes) -> str:

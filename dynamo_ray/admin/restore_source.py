@@ -10,7 +10,7 @@ from typing import TypeVar, cast
 from dynamo_ray.add_ons.keys import COLUMNS_PREFIX, kind_of
 from dynamo_ray.admin.add_ons import DATABASE_PREFIXES
 from dynamo_ray.admin.backup import accessing
-from dynamo_ray.admin.restore_selection import within_database
+from dynamo_ray.admin.restore_selection import has_types_of_rows, selects, within_database
 from dynamo_ray.core.scan.listing import ExactColumns, ExactRow
 from dynamo_ray.errors import BackupRefusedError
 from dynamo_ray.native.columns import partitions_of
@@ -30,7 +30,8 @@ class Source:
     An exact key is plain if it has no lifetime and belongs to no add-on. It is then no lock, and
     depends on no other key, so a restore can handle whole columns of such keys.
 
-    With a Redis `database`, the backup is read as if it had no other keys.
+    With a Redis `database`, the backup is read as if it had no other keys. With `is_key`, the
+    prefix selects only the key that equals it.
     """
 
     def __init__(
@@ -40,14 +41,27 @@ class Source:
         prefix: bytes,
         partitions: int,
         database: int | None = None,
+        is_key: bool = False,
     ) -> None:
         self.backup, self.partitions, self.database = backup, partitions, database
-        self.prefix = DATABASE_PREFIXES[database or 0] + prefix
+        self.prefix, self.is_key = DATABASE_PREFIXES[database or 0] + prefix, is_key
         self._folder = folder
         # Keys that have no value to restore, and are too large for the cluster.
         self.omitted, self.omitted_exact = set[bytes](), set[bytes]()
         self.highest_version = backup.exact_watermark  # of all exact keys, once they are verified
         self._mixed_files: set[int] = set()  # those with exact keys that are not plain
+
+    def matches(self, key: bytes) -> bool:
+        return key == self.prefix if self.is_key else key.startswith(self.prefix)
+
+    def selects(self, key: bytes) -> bool:
+        """Return whether the user has asked for the exact key `key`."""
+        return key == self.prefix if self.is_key else selects(self.prefix, key)
+
+    def has_types_of_rows(self, key: bytes) -> bool:
+        """Return whether `key` is the record of a table whose rows may be selected."""
+        is_beyond = self.is_key and not self.prefix.startswith(key.removeprefix(COLUMNS_PREFIX))
+        return has_types_of_rows(self.prefix, key) and not is_beyond
 
     def on_verified(self, file: int, saved: ExactColumns) -> ExactColumns:
         """Note what a file of exact keys holds, and return its selected plain keys."""
@@ -66,8 +80,7 @@ class Source:
         return self._within_prefix(saved.where(are_plain)), others.rows()
 
     def _within_prefix(self, saved: ExactColumns) -> ExactColumns:
-        prefix = self.prefix
-        return saved.where([key.startswith(prefix) for key in saved.keys]) if prefix else saved
+        return saved.where([*map(self.matches, saved.keys)]) if self.prefix else saved
 
     def states(self) -> AsyncIterator[tuple[int, dict[bytes, bytes]]]:
         """Yield (partition, {key: state}) for the eventually consistent keys to be restored."""
@@ -88,11 +101,11 @@ class Source:
         return row.left_ms - max(0, now_ms - self.backup.origin.created_ms - self.backup.took_ms)
 
     def selected(self, columns: Columns) -> tuple[Sequence[bytes], Sequence[bytes]]:
-        """Return the keys of a file that begin with the prefix, and their states."""
+        """Return the keys of a file that the prefix selects, and their states."""
         if self.database is not None:
             return [], []
         keys, states, prefix = columns.keys, cast("list[bytes]", columns.states), self.prefix
-        end = bisect_right(keys, prefix, key=lambda key: key[: len(prefix)])
+        end = bisect_right(keys, prefix, key=lambda key: key if self.is_key else key[: len(prefix)])
         selected = slice(bisect_left(keys, prefix), end)
         return keys[selected], states[selected]
 

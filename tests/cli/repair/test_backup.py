@@ -13,6 +13,7 @@ from dynamo_ray import BackupNotFoundError, BadRequestError, Cluster
 from dynamo_ray.actors.ray_cluster.local_ray import _pids_of
 from dynamo_ray.admin.restore import ClusterInternals
 from dynamo_ray.admin.restore_report import RestoreCounts
+from dynamo_ray.cluster.connecting.by_address import client_at
 from dynamo_ray.cluster.maintenance.backups import _run_interruptibly
 from dynamo_ray.profiles.files import load_profile
 from tests.cli.conftest import Command
@@ -245,3 +246,65 @@ def test_backup_restores_into_cluster_of_different_size(
         ended = dr_in_a_process("stop", "new", "--yes")
     assert ended.code == 0, ended.err
     assert not _pids_of(profile.ray["temp_dir"])
+
+
+def test_restore_of_one_key_shows_and_changes_only_that_key(
+    dr: Command, fragile: Threaded, tmp_path: Path, inside: Any
+) -> None:
+    def values(*options: str) -> list[bytes]:
+        return [dr("get", key, *options).out for key in ("p:", "p:7", "p:70")]
+
+    def put_all(value: str) -> None:
+        for key in "p:", "p:7", "p:70", "p:gone":
+            for options in (), ("--exact",):
+                assert dr("put", key, value, *options).code == 0
+
+    inside("fragile", fragile)
+    put_all("good")
+    dr("delete", "p:gone"), dr("delete", "p:gone", "--exact")
+    restore = "backup", "restore", dr("backup", "create", str(tmp_path)).out.decode().strip()
+    put_all("oops")
+    dr("put", "p:71", "later"), dr("put", "p:71", "later", "--exact")
+
+    plan = dr(*restore, "--key", "p:7", "--overwrite", "--dry-run", "--json")
+    assert plan.code == 0 and plan.json["key"] == "p:7"
+    assert plan.err.count("  now:           oops (4 B)\n  in the backup: good (4 B)\n") == 2
+    assert "\nkeys: 1 to overwrite\nexact keys: 1 to overwrite\n" in plan.err
+    assert plan.json["values"]["exact"] == {"now": [{"utf8": "oops"}], "backup": [{"utf8": "good"}]}
+    for wrong, code in (("p",), 3), (("p:gone",), 3), (("",), 2), (("p:7", "--key", "p:"), 2):
+        assert dr(*restore, "--overwrite", "--yes", "--key", *wrong).code == code
+    assert dr(*restore, "--yes", "--key", "p:7", "--prefix", "p").code == 2
+    assert values() == values("--exact") == [b"oops"] * 3
+
+    assert dr(*restore, "--key", "p:7", "--overwrite", "--yes").code == 0
+    assert values() == values("--exact") == [b"oops", b"good", b"oops"]
+    dr("delete", "--prefix", "p:", "--yes")
+    assert "now:           no value" in dr(*restore, "--key", "p:7", "--dry-run").err
+    assert dr(*restore, "--key", "p:7", "--only-missing", "--yes").code == 0
+    assert values() == [b"", b"good", b""]
+
+
+def test_restore_of_one_key_brings_only_what_that_key_needs(
+    dr: Command, fragile: Threaded, tmp_path: Path, inside: Any
+) -> None:
+    inside("fragile", fragile)
+    records = [b"dynamo-ray:columns:t:", b"dynamo-ray:columns:t:1:"]
+    redis = [b"dynamo-ray:first-seen:db:3:" + name for name in (b"k", b"k2")]
+    with client_at(fragile.address, fragile.cluster.token) as client:
+        client.put("t:1", b"{}")
+        client.exact.put_many(dict.fromkeys(records + redis, b"{}"))
+        client.exact.put_many({"ttl": b"v", "ttl2": b"v"}, ttl_s=3600)
+        for name in "s", "s2":
+            client.exact.first_seen(["a"], name=name)
+        where = dr("backup", "create", str(tmp_path)).out.decode().strip()
+        part = next(client.exact.keys("dynamo-ray:first-seen:log:")).decode()
+        client.exact.delete_many(client.exact.keys())
+        restore = "backup", "restore", where, "--overwrite", "--yes", "--key"
+        refused = dr(*restore, part)
+        assert refused.code == 2 and "with the key 'dynamo-ray:first-seen:id:s" in refused.err
+        for words in ["t:1"], ["k", "--db", "3"], ["ttl"]:
+            assert dr(*restore, *words).code == 0
+        assert list(client.exact.keys()) == [records[0], redis[0], b"ttl"]
+        assert dr(*restore, "dynamo-ray:first-seen:id:s").code == 0
+    with client_at(fragile.address, fragile.cluster.token) as client:
+        assert [client.exact.first_seen(["a"], name=x) for x in ("s", "s2")] == [[False], [True]]
