@@ -67,7 +67,11 @@ def resolved_bytes(result: Any) -> bytes:
 
 
 def last_write_wins(siblings: Sequence[Sibling[V]]) -> V:
-    """Return the most recently written value. All readers break ties in the same way."""
+    """Return the most recently written value. All readers break ties in the same way.
+
+    The other siblings stay stored until a write replaces them. So an older one shows again once
+    the newer one has expired.
+    """
     latest = max(sibling.wall_ms for sibling in siblings)
     return [sibling.value for sibling in siblings if sibling.wall_ms == latest][-1]
 

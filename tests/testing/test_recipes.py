@@ -10,9 +10,11 @@ from uuid import UUID
 
 import cloudpickle
 import numpy
+import pyarrow
 import pytest
 
 from dynamo_ray import (
+    BatchError,
     Client,
     ConditionFailedError,
     ExactKeys,
@@ -312,3 +314,56 @@ def test_keys_behave_like_the_dict_of_an_actor(page):
         assert sorted(threads.map(page.new_job, [{}] * 3)) == [1, 2, 3]
         list(threads.map(lambda name: page.change_job(2, **{name: 1}), "abcd"))
     assert page.all_jobs() == {1: {}, 2: dict.fromkeys("abcd", 1), 3: {}}
+
+
+@pytest.fixture
+def version(monkeypatch):
+    """A function that makes a stand-in for a Dataset, whose tasks run in this process."""
+    write_to = "dynamo_ray.actors.ray_data.datasets.write_to"
+    monkeypatch.setattr(write_to, lambda data, write: (write([one]) for one in data.blocks))
+
+    def dataset(day, ids=range(20), between=lambda: None):
+        def blocks():
+            for some in ids[:10], ids[10:]:
+                yield pyarrow.table({"id": list(some), "day": [day] * len(some)})
+                between()
+
+        return SimpleNamespace(blocks=blocks(), write_datasink=None, schema=lambda **_: None)
+
+    return dataset
+
+
+def tables_of(page):
+    recorded = {key.split(b":")[3] for key in page.exact.keys("dynamo-ray:columns:")}
+    assert recorded == {key.split(b":")[1] for key in page.store.keys("features:")}
+    return len(recorded)
+
+
+def test_table_is_switched_without_a_missed_or_mixed_look_up(page, cluster, version):
+    def days():
+        return {page.features_of(user)["day"] for user in range(20)}
+
+    assert page.features_of(1) is None
+    page.publish_features(version(1))
+    cluster.kill("n1")
+    seen = []
+    page.publish_features(version(2, between=lambda: seen.append(days())))
+    assert seen == [{1}, {1}] and days() == {2}
+    assert page.features_of(20) is None and tables_of(page) == 1
+
+
+def test_look_up_follows_a_switch_that_drops_its_version(page, version, monkeypatch):
+    page.publish_features(version(1))
+    after_next(monkeypatch, "get", lambda: page.publish_features(version(2)))
+    assert page.features_of(7) == {"id": 7, "day": 2}
+
+
+def test_failed_or_overtaken_job_leaves_only_the_served_table(page, version, monkeypatch):
+    page.publish_features(version(1))
+    with pytest.raises(BatchError):
+        page.publish_features(version(2, [*range(15), None]))
+    assert page.features_of(7)["day"] == 1 and tables_of(page) == 1
+    after_next(monkeypatch, "get", lambda: page.publish_features(version(4)))
+    with pytest.raises(ConditionFailedError):
+        page.publish_features(version(3))
+    assert page.features_of(7)["day"] == 4 and tables_of(page) == 1
