@@ -51,6 +51,7 @@ class CsvSink:
         # Without the byte-order mark, Excel would not read UTF-8.
         self._file = io.TextIOWrapper(file, "utf-8-sig", newline="")
         self._header = EXACT_HEADER if exact else HEADER
+        self.has_contents = not exact
         self._writer = csv.writer(self._file)
         self._writer.writerow(self._header)
 

@@ -26,7 +26,7 @@ from .csv_dump import (
 )
 from .dump_rows import FIELDS, DumpError
 from .inputs import TextSource
-from .items import NAMELESS, Columns, Converter, SizeLimits, UnknownColumnError
+from .items import NAMELESS, Columns, Converter, SizeLimits, UnknownColumnError, name_for
 from .text_files import BYTE_ORDER_MARK, READ_ERRORS, EmptyInputError, RowTooLongError, TextReader
 
 DELIMITERS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "vertical bars"}
@@ -54,6 +54,10 @@ BACKSLASHES = (
 )
 NOT_DOUBLED = f"unexpected text after a cell's closing quote; {QUOTE_ADVICE}"
 NEVER_CLOSED = "a quote opens in this row that is never closed"
+HOLDS_ROWS = (
+    "these lines look like rows, but a quote joins them into one; if the quote is part of the "
+    'text, write such cells as in "5"" pipe"; if they are one row, put all its cells in quotes'
+)
 LONE_RETURN = (
     "the row contains a stray carriage return; if the file uses these as line endings, convert "
     "it with: tr '\\r' '\\n' < FILE | dynamo-ray load - …"
@@ -105,6 +109,9 @@ class RowReader:
         # Matches text in which every quoted cell is closed.
         cell = f"{space}(?:{quoted}[^{ends}]*+|{plain})"
         self._closed = re.compile(f"{cell}(?:[{ends}]{cell})*+")
+        self._all_quoted = re.compile(f"{quoted}(?:{between}{space}(?:{quoted})?)++[\r\n]*\\Z")
+        # A comma before a space is usually part of a sentence.
+        self._between = re.compile(between if is_spaced or delimiter == "\t" else f"{between}(?! )")
         self.header: list[str] = []
         self.header = next(self, [""])
 
@@ -162,8 +169,31 @@ class RowReader:
         if self._at_eof:
             return self._never_closed()
         if self._well_formed.match(row) and not ('\\"' in row and self._cut.search(row)):
-            return ""
+            return HOLDS_ROWS if self._holds_rows(row) else ""
         return ESCAPED if '\\"' in row else NOT_DOUBLED
+
+    def _holds_rows(self, row: str) -> bool:
+        """Return whether the lines of a row would each be one if its quotes were only text.
+
+        Many programs never quote, above all in TSV. Cells such as `"best` and `12"` then enclose
+        the rows between them.
+        """
+        if len(self._row) == 1 or not self.header or self._all_quoted.match(row):
+            return False
+        first, *others = filter(str.strip, self._row)
+        lines = [first, *map(str.lstrip, others)]  # text may be indented by tabs
+        whole = [len(self._between.split(line)) == len(self.header) for line in lines]
+        # Cells rarely contain tabs, so there some of the lines are proof enough.
+        return whole.count(True) > 1 and (self.dialect.delimiter == "\t" or all(whole))
+
+    @property
+    def where(self) -> str:
+        """The lines of the current row, for a message."""
+        if not self.has_end:
+            return f"lines from {self.first} on"
+        return (
+            f"lines {self.first} to {self.last}" if self.first < self.last else f"line {self.last}"
+        )
 
     def _never_closed(self) -> str:
         return NEVER_CLOSED + f": {ESCAPED}" * ('\\"' in self._row[0])
@@ -196,9 +226,7 @@ class CsvSource(TextSource):
         self._columns = replace(columns, partition=partition)
         self._default_delimiter = usual
         self._dialect = _parse_delimiter(delimiter) if delimiter is not None else None
-        self._converter = Converter(
-            self._columns, bounds, self.notes, text.undecodable, text.keeps_bytes
-        )
+        self._converter = Converter(self._columns, bounds, self.notes, text.undecodable)
 
     def __iter__(self) -> Iterator[BulkInput]:
         csv.field_size_limit(self._text.max_line)  # in a dump, base64 is longer than its value
@@ -211,12 +239,7 @@ class CsvSource(TextSource):
             for cells in chain([reader.header] if self._lacks_header(reader) else [], reader):
                 is_dump = self._converter.columns.is_dump
                 if reader.fault:
-                    lines = f"line {reader.first}"
-                    if not reader.has_end:
-                        lines = f"lines from {reader.first} on"
-                    elif reader.first < reader.last and not reader.fault.startswith(NEVER_CLOSED):
-                        lines = f"lines {reader.first} to {reader.last}"
-                    yield Refusal(lines, reader.fault)
+                    yield Refusal(reader.where, reader.fault)
                 elif is_dump and (cells == self.header or is_header(cells)):
                     heads = list(map(field_of, cells))
                     self._converter.begin_dump()
@@ -227,7 +250,7 @@ class CsvSource(TextSource):
                         self.notes[SECOND_HEADER] += 1
                     if reader.has_quoted_backslashes and self._is_from_spark():
                         self.notes[BACKSLASHES] += 1
-                    item = self._item(f"line {reader.last}", heads, cells)
+                    item = self._item(reader.where, heads, cells)
                     last = (item.key, cells) if isinstance(item, Item) else None
                     yield item
             if last and TOTAL.fullmatch(next(filter(None, last[1]))):
@@ -252,7 +275,7 @@ class CsvSource(TextSource):
         if heads is not self._dump_heads:
             self._dump_heads = heads
             self._converter.columns = self._converter.columns_for({*heads})
-        return self._item(f"line {reader.last}", heads, cells)
+        return self._item(reader.where, heads, cells)
 
     def _lacks_header(self, reader: RowReader) -> bool:
         return self._columns.are_usual and header_of(reader.header) is not None
@@ -277,10 +300,10 @@ class CsvSource(TextSource):
             return self._converter.item(where, plain)
         if "" not in row:
             return self._converter.item(where, row)
-        del row[""]
-        item = self._converter.item(where, row)
-        is_lost = any(cell for head, cell in zip(heads, cells, strict=True) if not head)
-        if is_lost and isinstance(item, Item) and self._columns.value is None:
+        pairs = enumerate(zip(heads, cells, strict=True))
+        named = {head or name_for(at, heads): cell for at, (head, cell) in pairs if head or cell}
+        item = self._converter.item(where, named)
+        if len(named) >= len(row) and isinstance(item, Item) and self._columns.value is None:
             self.notes[NAMELESS] += 1
         return item
 

@@ -8,7 +8,7 @@ import sys
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
-from itertools import compress
+from itertools import compress, count, repeat
 from json.encoder import encode_basestring
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Protocol
@@ -23,6 +23,7 @@ from ..connect import ClusterAccess, connected
 from ..escaping import escaped_json, json_text
 from ..exits import CommandError, Exit, UsageError
 from ..keys import list_keys, other_kinds
+from ..keys.object_text import MAGIC, object_json
 from ..options import JSON, Target, flag, option, required
 from .csv_dump import CsvSink
 from .output_file import replacing, sync_output
@@ -31,11 +32,12 @@ if TYPE_CHECKING:
     from dynamo_ray.admin.backup_exact import ExactScan
     from dynamo_ray.admin.exact import ExactRow
     from dynamo_ray.core.scan import partition_scan
+    from dynamo_ray.resolvers import Sibling
 
 BATCH_KEYS = 100
 
 Table = dict[str, list[Any]]
-"""Rows of a dump, by column. A cell of `contents` is a shared value as JSON, or else empty.
+"""Rows of a dump, by column. A cell of `contents` is a shared value or an object as JSON, or empty.
 
 In a dump of both kinds of keys, the tables of exact keys have the column `exact`, which is true.
 """
@@ -55,6 +57,8 @@ class _Result:
 
 
 class Sink(Protocol):
+    has_contents: bool
+
     def write(self, columns: Table) -> None: ...
 
     def close(self) -> None: ...
@@ -62,6 +66,8 @@ class Sink(Protocol):
 
 class NdJsonSink:
     """Writes a dump as NDJSON: a header line, then one object per value. Binary data is base64."""
+
+    has_contents = True
 
     def __init__(self, file: BinaryIO, exact: bool) -> None:
         from .items import DUMP_SCHEMA
@@ -118,7 +124,8 @@ async def dump(
 
     The dump contains every write made before it began. A key that changes during the dump appears
     with either its old or its new value. A key with several concurrent values gets one row per
-    value. A shared set, dict or flag gets one row.
+    value. A shared set, dict or flag gets one row. Values of the codec "objects" or of a class are
+    also shown as JSON, or in Parquet as typed columns.
 
     Ordinary and exact keys are dumped with their expiry times. If the exact keys cannot be read,
     the dump fails. A --prefix also selects the column types of a table, and all keys of a
@@ -194,7 +201,8 @@ def _sink_for(path: Path | None, exact: bool, result: _Result) -> Iterator[Sink]
         if path.suffix == ".parquet":
             from .parquet_rows import ParquetSink
 
-            yield ParquetSink(temporary, exact)
+            yield (sink := ParquetSink(temporary, exact))
+            sink.add_object_columns()
         else:
             with temporary.open("wb") as file:
                 yield (CsvSink if path.suffix == ".csv" else NdJsonSink)(file, exact)
@@ -216,11 +224,12 @@ async def _write_dump(
     from dynamo_ray.admin.scan import open_reader
 
     session, done = connection.client.session, 0
+    value_bytes = session.settings.limits.value_bytes
     steps = session.settings.partitions * ((not only_exact) + (not no_exact and not prefix))
 
     def write(table: Table) -> None:
         if table["key"]:
-            sink.write(table)
+            sink.write(_with_objects(table, value_bytes) if sink.has_contents else table)
         counts["keys"] += len(table["key"]) if only_exact else table["sibling"].count(0)
         counts["values"] += len(table["value"])
         counts["bytes"] += sum(map(len, table["value"]))
@@ -244,7 +253,7 @@ async def _write_dump(
                     await _read_tables(scan, prefix)
             for partition in range(0 if only_exact else session.settings.partitions):
                 async for page in reader.states(partition, prefix):
-                    write(_table(page, clock(), session.settings.limits.value_bytes))
+                    write(_table(page, clock(), value_bytes))
                 draw()
             result.is_partial = reader.is_partial
             if no_exact:
@@ -352,10 +361,13 @@ def _rows_of(key: bytes, state: bytes, now_ms: int, value_bytes: int) -> list[tu
     siblings, contents = shown_at(state, now_ms, value_bytes), ""
     if len(siblings) == 1 and SHARED.matches(siblings[0].value):
         shown = _shown(siblings[0])
-        # With longer contents, the line could exceed what `load` reads.
-        if shown.type_name and len(shown.text) <= 2 * value_bytes:
+        if shown.type_name and _fits_line(shown.text, value_bytes):
             contents = json_text(shown.contents)
     live = [one for one in decode(visible_state(state, now_ms)).versions if one.kind == Kind.VALUE]
+
+    def dated(sibling: Sibling) -> Sibling:
+        times_ms = [one.wall_ms for one in live if one.payload == sibling.value]
+        return sibling._replace(wall_ms=max(times_ms, default=sibling.wall_ms))
 
     def expiry_ms(value: bytes) -> int:
         # One row stands for all equal values, or for all states of a shared value.
@@ -373,8 +385,22 @@ def _rows_of(key: bytes, state: bytes, now_ms: int, value_bytes: int) -> list[tu
             expiry_ms(sibling.value),
             contents,
         )
-        for position, sibling in enumerate(siblings)
+        for position, sibling in enumerate(sorted(map(dated, siblings), key=lambda x: x.wall_ms))
     ]
+
+
+def _with_objects(table: Table, value_bytes: int) -> Table:
+    """Return `table` with the `contents` of its stored objects."""
+    values = table["value"]
+    contents = table.get("contents") or [""] * len(values)
+    for at in compress(count(), map(bytes.startswith, values, repeat(MAGIC))):
+        if _fits_line(text := object_json(values[at]), value_bytes):
+            contents[at] = text
+    return table | {"contents": contents}
+
+
+def _fits_line(contents: str | bytes, value_bytes: int) -> bool:
+    return len(contents) <= 2 * value_bytes  # or else the line could exceed what `load` reads
 
 
 def _exact_table(rows: Sequence[ExactRow], now_ms: int, only_exact: bool) -> Table:

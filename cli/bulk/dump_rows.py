@@ -11,6 +11,7 @@ from dynamo_ray.add_ons.rows.encoding import Number, RowEncoder
 from dynamo_ray.client.bulk_write import Item
 
 from ..exits import UsageError
+from ..keys.object_text import object_json
 
 KEYS, VALUES = {"key", "key_base64"}, {"value", "value_base64"}
 ORDINARY_FIELDS, EXACT_FIELDS = {"sibling", "siblings", "wall_ms"}, {"version", "expiry_ms"}
@@ -37,7 +38,7 @@ class DumpItem(Item):
     """An item from a dump, with what its row says about the other rows."""
 
     origin = Origin.PAIR
-    sibling, siblings = 0, 1
+    sibling, siblings, wall_ms = 0, 1, 0
     dump = 0  # differs between dumps that were joined with their headers
 
 
@@ -84,16 +85,23 @@ def dump_item(where: str, row: dict[str, Any], key: bytes, value: bytes) -> Dump
         if row.get(f"{name}_base64") and row.get(name) not in (None, ""):
             raise DumpError(f"{where} has both {name} and {name}_base64; remove one of them")
     if row.get("contents") not in (None, "") and _is_edited(row["contents"], value):
-        raise DumpError(
-            f"{where}: `contents` differs from the shared value in value_base64, which cannot be "
-            "edited in a dump; remove `contents`, and change the value after loading it"
-        )
+        raise edit_error(where, "contents")
     sibling, expiry_ms = _number(where, row, "sibling"), _number(where, row, "expiry_ms")
     if expiry_ms in IN_SECONDS:
         raise DumpError(f"{where}: expiry_ms is {expiry_ms}, a time in seconds; multiply by 1000")
     item = DumpItem(key, value, bool(sibling), expiry_ms)
     item.sibling, item.siblings = sibling, max(sibling + 1, _number(where, row, "siblings"))
+    if item.siblings > 1:
+        with suppress(DumpError):  # if a spreadsheet has rounded it, `sibling` gives the order
+            item.wall_ms = _number(where, row, "wall_ms")
     return item
+
+
+def edit_error(where: str, column: str) -> DumpError:
+    return DumpError(
+        f"{where}: `{column}` differs from the stored value, which it only shows, so the edit "
+        f"would be lost; remove `{column}`, and change the value after loading it"
+    )
 
 
 def is_marked_exact(where: str, row: dict[str, Any]) -> bool:
@@ -132,8 +140,12 @@ def _is_edited(contents: Any, value: bytes) -> bool:
 
     from ..add_ons.shared import _shown
 
-    shown = _shown(Sibling(value, 0))
-    if not shown.type_name:
+    if not (stored := object_json(value)):
+        shown = _shown(Sibling(value, 0))
+        if not shown.type_name:
+            return False
+        stored = json.dumps(shown.contents)
+    if contents == stored or contents == json.loads(stored):
         return False
     try:
         text = contents if isinstance(contents, str) else RowEncoder("").json(contents)
@@ -141,4 +153,4 @@ def _is_edited(contents: Any, value: bytes) -> bool:
         seen = json.loads(text.lower() if text.isalpha() else text, parse_int=float)
     except ValueError:
         return True
-    return bool(seen != json.loads(json.dumps(shown.contents), parse_int=float))
+    return bool(seen != json.loads(stored, parse_int=float))

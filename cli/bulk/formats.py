@@ -35,7 +35,7 @@ def _source_of(
 ) -> Source:
     if not opened.head:
         raise EmptyInputError(opened.name)
-    kind = _format_of(opened, (form.name or extension).lower())
+    kind = format_of(opened, form, extension)
     if not kind:
         raise UsageError(
             f"the format of {opened.name} is unknown; name it with --format: ndjson, json, csv, "
@@ -51,7 +51,8 @@ def _source_of(
     return CsvSource(text, columns, bounds, form.delimiter, "\t" if kind == "tsv" else ",")
 
 
-def _format_of(opened: InputFile, name: str) -> str | None:
+def format_of(opened: InputFile, form: InputFormat, extension: str) -> str | None:
+    name = (form.name or extension).lower()
     if name in FORMATS:
         return FORMATS[name]
     if opened.head.startswith(PARQUET):

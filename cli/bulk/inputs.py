@@ -115,6 +115,11 @@ class FolderSource(Source):
                 value = file.read(self._bounds.value_bytes + 1)
         except OSError as error:
             return Refusal(where, error.strerror or str(error))
+        if table := self._bounds.tables.of(self._bounds.prefix + key, None):
+            try:
+                value = table.value_for(value)
+            except ValueError as error:
+                return Refusal(where, f"{error}; {ROWS_INSTEAD}")
         destination = self._bounds.destination
         if why := self._bounds.problem(key, len(value), value) or destination.mixture(key):
             return Refusal(where, why)

@@ -10,13 +10,7 @@ from typing import Any
 from unicodedata import normalize
 
 from dynamo_ray.add_ons.keys import COLUMNS_PREFIX
-from dynamo_ray.add_ons.rows.encoding import (
-    DECOMPOSED,
-    KEPT_BYTES,
-    UNUSUAL_KEYS,
-    RowEncoder,
-    lookup,
-)
+from dynamo_ray.add_ons.rows.encoding import DECOMPOSED, UNUSUAL_KEYS, RowEncoder, lookup
 from dynamo_ray.client.bulk_write import BulkInput, Item, Refusal
 
 from ..add_ons.redis_databases import Destination
@@ -33,11 +27,12 @@ from .dump_rows import (
     origin_of,
 )
 from .ignored_fields import IgnoredFields
+from .tables import Tables
 
 DUMP_SCHEMA = "dynamo_ray.dump/1"
 SET_ENCODING = "specify --encoding (cp1252 for most Windows and Excel files)"
 LONE_SURROGATE = "half a character (an unpaired surrogate), probably from truncated text"
-NAMELESS = "cells in columns without a name are left out"
+NAMELESS = "columns without a name are stored as pandas names them, such as 'Unnamed: 0'"
 EXPIRED = "left out because they have expired"
 PAIRS = "each whole row is stored as JSON; to store only its `value`, pass --value value"
 NO_EXPIRY = "the input is read as a table, not a dump, so its expiry_ms sets no lifetime"
@@ -59,6 +54,7 @@ class SizeLimits:
     prefix: bytes = b""
     exact: bool = False
     database: int | None = None
+    tables: Tables = field(default_factory=Tables)
 
     @cached_property
     def destination(self) -> Destination:
@@ -170,6 +166,14 @@ def _match_column(wanted: str, names: Sequence[str], has_paths: bool) -> str:
     raise UnknownColumnError(why)
 
 
+def name_for(position: int, names: Sequence[str]) -> str:
+    """Return the name under which a column without one is stored, which `names` lacks."""
+    name = f"Unnamed: {position}"
+    while name in names:
+        name += ".1"
+    return name
+
+
 def printable(text: str) -> str:
     """Return `text` with undecodable bytes escaped as `\\xe4`, for use in a message."""
     return text.encode(errors="backslashreplace").decode().replace("\\udc", "\\x")
@@ -188,12 +192,11 @@ class Converter:
         bounds: SizeLimits,
         notes: Counter[str],
         undecodable: str = LONE_SURROGATE,
-        keeps_bytes: bool = False,
     ) -> None:
         self.columns, self._bounds, self._notes = columns, bounds, notes
         self._exact_bounds = bounds if bounds.exact else replace(bounds, exact=True)
         self._undecodable = undecodable
-        self._encoder = RowEncoder("add one, or check --key and --value", keeps_bytes)
+        self._encoder = RowEncoder("add one, or check --key and --value")
         self._asked = columns
         self._of_dump: Columns | None = None
         self._origin, self._dump = Origin.TABLE, next(_DUMPS)
@@ -271,11 +274,25 @@ class Converter:
                 row, text = self._with_partition(row, text)
                 plain = row | plain
             key = self._encoder.key(plain, columns.keys)
+            table, tables = None, self._bounds.tables
+            if not columns.is_dump:  # whose values are stored as they were
+                table = tables.of(self._bounds.prefix + key, None if columns.value else row)
             if columns.value:
                 value = self._encoder.cell(row, columns.value)
+                value = table.value_for(value) if table else value
+            elif table:
+                value = table.row_value(row)
+                self._encoder.notes.clear()
+                key = self._encoder.key(
+                    table.converter.with_keys(plain, columns.keys), columns.keys
+                )
             else:
                 value = self._encoder.json(row).encode() if text is None else text
         except UnicodeEncodeError:
+            if columns.is_dump and SET_ENCODING in self._undecodable:  # nothing is written yet
+                raise DumpError(
+                    f"{where}: the dump was not saved as UTF-8; {SET_ENCODING}"
+                ) from None
             return Refusal(where, f"the row contains {self._undecodable}")
         except (ValueError, TypeError) as error:
             return Refusal(where, str(error))
@@ -292,8 +309,6 @@ class Converter:
         else:
             key = bounds.destination.stored(key)
         if self._encoder.notes:
-            if columns.is_dump and KEPT_BYTES in self._encoder.notes:
-                raise DumpError(f"{where}: the dump was not saved as UTF-8; {SET_ENCODING}")
             if columns.is_dump:  # its keys are as they were meant
                 self._encoder.notes -= {DECOMPOSED, *UNUSUAL_KEYS}
             self._notes.update(self._encoder.notes)

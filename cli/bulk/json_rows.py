@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from dynamo_ray.add_ons.rows.encoding import NON_FINITE_NOTE, PANDAS, Decoder, lookup
+from dynamo_ray.add_ons.rows.encoding import PANDAS, Decoder, lookup
 from dynamo_ray.client.bulk_write import BulkInput, Item, Refusal
 
 from ..exits import CommandError
@@ -41,8 +41,6 @@ SEPARATORS = re.compile(rf"[\s,\[\]{BYTE_ORDER_MARK}]*")
 MORE_OBJECTS = re.compile(r"\s*(?:,\s*$|,?\s*\{)")
 # Matches a string (to be kept as is), or white space and separators (to be normalised).
 WHITESPACE = re.compile(r'("(?:[^"\\]|\\.)*")|\s*([,:])\s*|\s+')
-# Matches a string (to be kept as is), or NaN or Infinity, which JSON does not allow.
-NON_FINITE = re.compile(r'("(?:[^"\\]|\\.)*")|-?(?:NaN|Infinity)')
 # Matches the output of `aws dynamodb scan` or `query` up to its first item. The items are then
 # read one by one, because together they may be of any size.
 SCAN = re.compile(
@@ -214,12 +212,9 @@ class JsonSource(TextSource):
         is_as_written = export in ("", WRAPPED)
         row = row if is_as_written else plain
         columns = self._converter.columns = self._columns_of(row)
-        is_whole, has_no_number = columns.value is None, self._decoder.has_no_number
-        if is_whole and self._decoder.repeated:
+        if columns.value is None and self._decoder.repeated:
             yield Refusal(where, self._decoder.repeated.why)
             return
-        if is_whole and has_no_number:
-            text = NON_FINITE.sub(lambda part: part[1] or "null", text)
         try:
             coded = text.encode()
         except UnicodeEncodeError:
@@ -229,13 +224,12 @@ class JsonSource(TextSource):
             if name not in row and name not in columns.partition and not _has(row, name):
                 yield Refusal(where, f"the row has no {name!r} value; {self._advice(row, name)}")
                 return
-        item = self._converter.item(where, row, coded if is_as_written else None, plain)
+        is_json = is_as_written and not self._decoder.has_no_number
+        item = self._converter.item(where, row, coded if is_json else None, plain)
         if isinstance(item, Item):
             if why := self._other_meaning(row):
                 yield Refusal(where, why)
                 return
-            if is_as_written and is_whole and has_no_number:
-                self.notes[NON_FINITE_NOTE] += 1
             if export:
                 self.notes[export] += 1
         yield item

@@ -83,9 +83,9 @@ class LiveObjects:
             if (both := united_types(dumped, live)) is None:
                 raise CommandError(
                     Exit.REFUSED,
-                    f"the table's column types in {_quoted(key)} differ from the dump's, so nothing"
-                    " was loaded; delete the table's rows and that exact key first, or leave that"
-                    " row of the dump out",
+                    f"the column types or the codec in {_quoted(key)} differ from the dump's,"
+                    " so nothing was loaded; delete the table's rows and that exact key first, or"
+                    " leave that row of the dump out",
                 )
             self.types[key] = both
         elif _has_parts(key, live) or _has_parts(key, dumped):

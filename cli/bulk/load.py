@@ -20,6 +20,7 @@ from ..add_ons import redis_databases
 from ..connect import ClusterAccess, chosen, connected
 from ..exits import CommandError, Exit, exit_status_of
 from ..keys import exact as exactly
+from ..keys.put import warn_of_degraded
 from ..options import (
     EXACT,
     IF_ABSENT,
@@ -43,6 +44,7 @@ if TYPE_CHECKING:
 
     from .inputs import Source
     from .live_objects import LiveObjects
+    from .tables import Tables
 
 MAX_LISTED = 20
 MAX_WHERE = 300  # characters; the path of a part file is long, and its line number comes last
@@ -114,7 +116,8 @@ async def load(
 
     A file's key is its path relative to the folder. With --key, a folder is read as one table of
     part files instead. Unreadable or oversized rows are skipped and listed at the end, with exit
-    code 1. Files written by `dump` need no --key or --value, and their exact keys stay exact. If
+    code 1. Files written by `dump` need no --key or --value, and their exact keys stay exact. Rows
+    within the prefix of a table of `write_dataset` get that table's codec and column types. If
     no write succeeds for 20 s, the load stops and prints how to resume.
     """
     others = {"--write": writing.w, "--strict": quorum.strict}
@@ -127,6 +130,7 @@ async def load(
     from dynamo_ray.client import bulk_write
 
     from .live_objects import LiveObjects
+    from .tables import Tables, tables_for
 
     options = bulk_write.WriteOptions(writing.ttl, writing.w, quorum.strict, quorum.timeout)
     tally, written, is_interrupted = bulk_write.Tally(), DuplicateCounter(), False
@@ -144,8 +148,15 @@ async def load(
                 writing.if_absent,
                 renames=bool(rows.prefix),
             )
+            tables, prefix = Tables(), key_bytes(rows.prefix or "")
+            if not writing.exact:
+                tables = await tables_for(
+                    connection.client.with_options(timeout_s=quorum.timeout), prefix
+                )
             # In a thread, because a pipe may block before its first byte.
-            open_input = partial(_source, path, rows, writing, connection, clock, stored, objects)
+            open_input = partial(
+                _source, path, rows, writing, connection, clock, stored, objects, tables
+            )
             source = await bulk_write.in_daemon_thread(open_input)
             progress = render.Progress("would load" if dry_run else "loading", source.total)
 
@@ -225,6 +236,7 @@ def _source(
     clock: Clock,
     stored: Callable[[list[bytes]], list[tuple[bytes, bytes]]],
     objects: LiveObjects,
+    tables: Tables,
 ) -> Source:
     from .inputs import InputFormat
     from .items import Columns, SizeLimits
@@ -233,7 +245,9 @@ def _source(
 
     limits = connection.client.session.settings.limits
     prefix = key_bytes(rows.prefix or "")
-    bounds = SizeLimits(limits.key_bytes, limits.value_bytes, prefix, writing.exact, writing.db)
+    bounds = SizeLimits(
+        limits.key_bytes, limits.value_bytes, prefix, writing.exact, writing.db, tables
+    )
     form = InputFormat(rows.form or None, rows.encoding or None, rows.delimiter or None)
     keys = tuple(dict.fromkeys(filter(None, map(_column_name, rows.key or ()))))
     columns = Columns(
@@ -258,15 +272,16 @@ class KeyRecorder:
 
     async def put_many(
         self, items: Mapping[bytes, bytes], *, contexts: Mapping[bytes, bytes], **terms: Any
-    ) -> None:
+    ) -> Any:
         # Keys in `contexts` are not recorded, because they add siblings and overwrite nothing.
         new = items.keys() - contexts.keys()
         try:
-            await self._client.put_many(items, contexts=contexts, **terms)
+            done = await self._client.put_many(items, contexts=contexts, **terms)
         except BatchError as error:
             self._written.add(new - error.failures.keys())
             raise
         self._written.add(new)
+        return done
 
 
 async def _count(
@@ -309,6 +324,7 @@ def _report(
             replaced=replaced,
             seconds=round(seconds, 3),
             retried=tally.retried,
+            degraded=tally.degraded,
             refused=tally.refused,
             refusals=[refusal._asdict() for refusal in tally.refusals],
             passed=tally.passed,
@@ -321,6 +337,8 @@ def _report(
         render.log(f"{message}, so {tally.objects - replaced:,} are left", "yellow")
     for note in notes:
         render.log(f"note: {note}", "yellow")
+    if tally.degraded:
+        warn_of_degraded(f"{tally.degraded:,} of the writes")
     if not tally.refused:
         return
     render.log(f"not loaded: {tally.refused:,}", "yellow")
@@ -358,12 +376,12 @@ class BothKinds:
     def __init__(self, ordinary: Any, exact: ExactWriter) -> None:
         self._ordinary, self._exact = ordinary, exact
 
-    async def put_many(self, items: Mapping[bytes, bytes], **terms: Any) -> None:
+    async def put_many(self, items: Mapping[bytes, bytes], **terms: Any) -> Any:
         from .dump_rows import ExactKey
 
         if ExactKey not in map(type, items):
-            await self._ordinary.put_many(items, **terms)
-            return
+            return await self._ordinary.put_many(items, **terms)
+        done: dict[Any, Any] = {}
         failures: dict[Any, Any] = {}
         columns = {"items": items} | {x: terms.get(x, {}) for x in ("contexts", "expiries_ms")}
         for kind, writer in (bytes, self._ordinary), (ExactKey, self._exact):
@@ -372,11 +390,14 @@ class BothKinds:
                 for name, column in columns.items()
             }
             try:
-                await writer.put_many(**terms | own)
+                results = await writer.put_many(**terms | own)
             except BatchError as error:
+                results = error.results
                 failures |= {kind(key): why for key, why in error.failures.items()}
+            done |= {kind(key): one for key, one in results.items()}
         if failures:
-            raise BatchError(failures)
+            raise BatchError(failures, done)
+        return done
 
 
 class ExactWriter:
@@ -394,9 +415,9 @@ class ExactWriter:
         timeout_s: float | None,
         expiries_ms: Mapping[bytes, int] | None = None,
         **_: Any,
-    ) -> None:
+    ) -> dict[Any, Any]:
         """Write the items as exact (linearizable) keys. Raises BatchError if some writes fail."""
-        from dynamo_ray.client.bulk_write import failures_of
+        from dynamo_ray.client.bulk_write import results_of
 
         # `load` passes a context only to add a sibling, and exact keys cannot have siblings.
         why = (
@@ -417,6 +438,10 @@ class ExactWriter:
         others: dict[str | bytes, bytes]
         others = {key: items[key] for key in items if key not in expiries and key not in failures}
         many = self._client.exact.put_many(others, ttl_s=ttl_s, **options)
-        failures |= await failures_of(many, puts)
+        try:
+            done = await results_of(many, puts)
+        except BatchError as error:
+            done, failures = error.results, failures | error.failures
         if failures:
-            raise BatchError(failures)
+            raise BatchError(failures, done)
+        return done

@@ -7,6 +7,7 @@ import struct
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import replace
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -19,8 +20,11 @@ from dynamo_ray.add_ons.rows.parquet_metadata import UNREADABLE, WriterMetadata
 from dynamo_ray.client.bulk_write import BulkInput, Refusal
 
 from ..exits import CommandError, Exit, UsageError
+from ..keys.object_text import MAGIC as OBJECT
+from .dump_rows import FIELDS, DumpItem, edit_error
 from .inputs import Source
-from .items import DUMP_SCHEMA, NAMELESS, Columns, Converter, SizeLimits
+from .items import DUMP_SCHEMA, NAMELESS, Columns, Converter, SizeLimits, name_for
+from .object_columns import CONTENTS, ObjectColumns, edited_column
 from .parquet_int128 import narrowed_footer
 from .text_files import READ_ERRORS, InputFile
 
@@ -97,7 +101,7 @@ class ParquetSource(Source):
             self._stored_schema = _schema_in(metadata, names)
         if writer.is_malformed:
             self.notes[UNREADABLE] = 0
-        columns.check_unique(names)
+        columns.check_unique([name or " " for name in names])
         self._converter = Converter(columns, bounds, self.notes)
         if metadata.get(FORMAT_KEY) == DUMP_SCHEMA.encode():
             self._converter.begin_dump(EXACT_KEY in metadata)
@@ -108,14 +112,17 @@ class ParquetSource(Source):
         columns = columns.resolve([*names, *self._index], has_paths=True)
         self._converter.columns = columns
         self._converter.note_ignored(names)  # the rows have only the columns that are stored
+        # In a dump, further columns may show the fields of stored objects.
+        self._shown = [x for x in names if columns.is_dump and (x == CONTENTS or x not in FIELDS)]
         self._readers: dict[str, ColumnReader] = {}
+        self._names = {x: x if x.strip() else name_for(at, names) for at, x in enumerate(names)}
         self._int96: list[str] = []  # the columns that contain INT96 times
         for field, leaves in self._leaves(writer):
             if _is_wanted(field.name, columns):
                 self._readers[field.name] = ColumnReader(field, leaves, writer, self.notes)
                 self._int96 += [field.name] * any(leaf.physical == "INT96" for leaf in leaves)
-            elif columns.value is None:
-                self.notes[NAMELESS] = 0
+        if columns.value is None and not all(map(str.strip, names)):
+            self.notes[NAMELESS] = 0
 
     def _range_index(
         self, writer: WriterMetadata, names: list[str], columns: Columns
@@ -125,11 +132,9 @@ class ParquetSource(Source):
             return {}
         name, values = writer.range_index
         if name is None or name in names:
-            if columns.value is None and (
-                name is not None or (values.start, values.step) != (0, 1)
-            ):
-                self.notes[NAMELESS] = 0
-            return {}
+            if columns.value or (name is None and (values.start, values.step) == (0, 1)):
+                return {}  # it only counts the rows
+            name = "__index_level_0__"  # as pandas stores any other index without a name
         if len(values) != self.total:  # each part of a partitioned table has the whole range
             if name in columns.keys:
                 raise UsageError(f"{LOST_INDEX.format(name)}; export it with index=True")
@@ -151,28 +156,41 @@ class ParquetSource(Source):
 
     def __iter__(self) -> Iterator[BulkInput]:
         try:
-            for row in self._rows():
+            for row, shown in self._rows():
                 self._done += 1
-                yield self._converter.item(f"row {self._done}", row)
+                item = self._converter.item(where := f"row {self._done}", row)
+                if shown and isinstance(item, DumpItem):
+                    if column := edited_column(item.value, shown):
+                        raise edit_error(where, column)
+                yield item
         except CORRUPT as error:
             yield Refusal(f"rows from {self._done + 1} on", f"cannot be read: {error}")
         finally:
             self._input.close()
 
-    def _rows(self) -> Iterator[dict[str, Any]]:
-        names = [*self._readers, *self._index]
+    def _rows(self) -> Iterator[tuple[dict[str, Any], dict[str, Any] | None]]:
+        """Yield each row, and its cells that may show a stored object."""
+        names = [*map(self._names.__getitem__, self._readers), *self._index]
         for batch, coarse in self._batches():
             cells: list[Any] = [
                 reader.read(batch[name], (coarse if name in self._int96 else batch)[name])
                 for name, reader in self._readers.items()
             ]
             cells += [values[self._done :][: len(batch)] for values in self._index.values()]
-            for row in zip(*cells, strict=True) if cells else [()] * len(batch):
-                yield dict(zip(names, row, strict=True))
+            shown: list[Any] = [None] * len(batch)
+            if (
+                self._shown
+                and "value" in names
+                and any(_is_object(one) for one in cells[names.index("value")])
+            ):
+                shown = batch.select(self._shown).to_pylist()
+            rows = zip(*cells, strict=True) if cells else [()] * len(batch)
+            for row, others in zip(rows, shown, strict=True):
+                yield dict(zip(names, row, strict=True)), others
 
     def _batches(self) -> Iterator[tuple[pa.RecordBatch, pa.RecordBatch]]:
         """Yield each batch of rows, paired with a copy of its INT96 timestamps in milliseconds."""
-        batches = self._file.iter_batches(PARQUET_ROWS, columns=list(self._readers))
+        batches = self._file.iter_batches(PARQUET_ROWS, columns=[*self._readers, *self._shown])
         if not self._int96:
             yield from ((batch, batch) for batch in batches)
             return
@@ -198,11 +216,15 @@ def _schema_in(metadata: dict[bytes, bytes], names: list[str]) -> pa.Schema | No
     return None
 
 
+def _is_object(cell: Any) -> bool:
+    return isinstance(cell, bytes) and cell.startswith(OBJECT)
+
+
 def _is_wanted(name: str, columns: Columns) -> bool:
-    if columns.value is None and name.strip() and not UNNAMED_INDEX.fullmatch(name):
+    if columns.value is None:
         return True
     asked = [*columns.keys, *filter(None, [columns.value])]
-    asked += ["sibling", "siblings", "expiry_ms", "exact"] * columns.is_dump
+    asked += ["sibling", "siblings", "wall_ms", "expiry_ms", "exact"] * columns.is_dump
     return any(name in (one, f"{one}_base64") or one.startswith(f"{name}.") for one in asked)
 
 
@@ -215,14 +237,22 @@ def _primitives(kind: pa.DataType) -> list[str]:
 
 
 class ParquetSink:
+    has_contents = False
+
     def __init__(self, path: Path, exact: bool = False) -> None:
-        self._schema = schema = EXACT_SCHEMA if exact else SCHEMA
-        self._writer = pq.ParquetWriter(path, schema, compression="zstd", write_page_checksum=True)
+        self._path, self._schema = path, EXACT_SCHEMA if exact else SCHEMA
+        self._open = partial(pq.ParquetWriter, path, compression="zstd", write_page_checksum=True)
+        self._writer, self._objects = self._open(self._schema), ObjectColumns()
 
     def write(self, columns: dict[str, list[Any]]) -> None:
         rows = len(columns["key"])
         columns = {"expiry_ms": [0] * rows, "exact": [False] * rows, **columns}
         self._writer.write_table(pa.Table.from_pydict(columns, schema=self._schema))
+        self._objects.note(columns["value"])
 
     def close(self) -> None:
         self._writer.close()
+
+    def add_object_columns(self) -> None:
+        """Add typed columns to the closed file. Their types are known only after the last row."""
+        self._objects.add_to(self._path, self._open)

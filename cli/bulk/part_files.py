@@ -15,6 +15,7 @@ from dynamo_ray.uris import SCHEME
 from ..exits import CommandError, UsageError
 from .csv_rows import CsvSource
 from .dump_rows import DumpError
+from .encodings import check_whole_text
 from .formats import open_file
 from .hive_partitions import FOLDER, INTEGER, columns_above, partition_of
 from .inputs import FORMATS, LEFTOVERS, FolderSource, InputFormat, Source, walk
@@ -72,6 +73,9 @@ class PartsSource(Source):
         _check_table_above(folder)
         for _, key, size, _ in walk(folder):
             self._survey(_name_of(key), size)
+        for path, key, _, _ in walk(folder):
+            if _is_part(_name_of(key)):
+                check_whole_text(Path(path), form)
         if self._is_dynamodb or columns.value:
             del self.notes[UNNAMED_FOLDERS]
         if not self.total:
@@ -200,6 +204,7 @@ def open_source(
         check_encoding(form.encoding)
     if form.name is not None and form.name.lower() not in FORMATS:
         raise UsageError(f"--format must be ndjson, json, csv, tsv or parquet, not {form.name}")
+    check_whole_text(path, form)
     if path == STANDARD_INPUT:
         return open_file(path, form, columns, bounds)
     if not path.exists():

@@ -93,14 +93,14 @@ class _CountingReader(io.RawIOBase):
 
 
 class InputFile:
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, file: BinaryIO | None = None) -> None:
         self._path = path
         self.name = "the standard input" if path == STANDARD_INPUT else str(path)
         # Keep stdin alive: closing it while a thread is blocked on it would hang Python's exit.
         self._input = sys.stdin
         try:
             self.total = 0 if path == STANDARD_INPUT else path.stat().st_size
-            file = self._input.buffer if path == STANDARD_INPUT else path.open("rb")
+            file = file or (self._input.buffer if path == STANDARD_INPUT else path.open("rb"))
             self._counted = _CountingReader(file)
             self.file = self._packed = io.BufferedReader(self._counted, BUFFER_BYTES)
             self.compression = compression_of(path, self._packed.peek(MAGIC_BYTES))
@@ -151,10 +151,8 @@ class TextReader:
                 f"{opened.name} has no byte-order mark, so its byte order is unknown; "
                 f"use --encoding {encoding}-le or {encoding}-be"
             )
-        # Whether undecodable bytes are stored unchanged, and how error messages describe them.
-        self.keeps_bytes = not encoding and self.encoding.startswith("utf-8")
         self.undecodable = f"bytes that are not valid {self.encoding}"
-        if self.keeps_bytes:
+        if not encoding and self.encoding.startswith("utf-8"):
             self.undecodable = f"bytes that are not valid UTF-8; {SET_ENCODING}"
         self.opened = opened
         self.line_end = _line_end(opened.head, self.encoding)
@@ -162,8 +160,9 @@ class TextReader:
         self.max_line = 6 * (bounds.key_bytes + bounds.value_bytes) + 64 * 1024
         self.too_long = f"values are limited to {bounds.value_bytes:,} bytes"
         self._row_chars = 0
-        errors = "surrogateescape" if self.keeps_bytes else "dynamo_ray.marked"
-        self._file = io.TextIOWrapper(opened.file, self.encoding, errors, newline=self.line_end)
+        self._file = io.TextIOWrapper(
+            opened.file, self.encoding, "dynamo_ray.marked", newline=self.line_end
+        )
 
     def begin_row(self) -> None:
         """Start a new row: reset the character count that is checked against the row size limit."""

@@ -103,6 +103,8 @@ def is_dynamodb_delete(row: dict[str, Any]) -> bool:
 def _date(value: Any) -> str:
     # The relaxed form has text, and the canonical form milliseconds. Both give the same result.
     if isinstance(value, str):
+        if re.search(r"[.,]\d{3}0*[1-9]", value):
+            raise ValueError("finer than milliseconds")
         moment = datetime.fromisoformat(value)
         moment = moment.astimezone(UTC) if moment.tzinfo else moment
     else:

@@ -33,12 +33,13 @@ SOME_SIBLINGS = "keys that get only some of their dumped siblings, in place of a
 
 @dataclass(slots=True)
 class _Siblings:
-    """The rows that have been loaded for a key with several values."""
+    """The rows that have been read for a key with several values."""
 
     dump: int
     count: int
     positions: set[int] = field(default_factory=set)
     hashes: set[int] = field(default_factory=set)
+    waiting: list[DumpItem] = field(default_factory=list)  # for the others
 
     def is_replaced_by(self, item: DumpItem) -> bool:
         # A header alone proves nothing, because sorting may have put it between two siblings.
@@ -77,9 +78,11 @@ class WholeDump(Source):
             is_doubtful = isinstance(first, PairItem) and not first.is_asked_for
             if isinstance(first, DumpItem) or is_doubtful:
                 for item in self._held_back(chain([first], items)):
-                    yield self._placed(item) if isinstance(item, DumpItem) else item
+                    yield from self._grouped(item) if isinstance(item, DumpItem) else [item]
             else:
                 yield first
+        for group in self._siblings.values():
+            yield from self._released(group)
         if some := sum(len(one.positions) < one.count for one in self._siblings.values()):
             self.notes[SOME_SIBLINGS] = some
 
@@ -124,8 +127,36 @@ class WholeDump(Source):
                     f"{ONLY_VALUES}; to store whole rows as JSON, pass --key key"
                 )
 
-    def _placed(self, item: DumpItem) -> BulkInput:
-        """Make a key's first row replace the stored values, whichever sibling that row is."""
+    def _grouped(self, item: DumpItem) -> Iterator[BulkInput]:
+        """Yield a key's rows once all its siblings have been read."""
+        group = self._siblings.pop(item.key, None)
+        if group and (item.siblings == 1 or group.is_replaced_by(item)):
+            yield from self._released(group)
+            group = None
+        if item.siblings == 1:
+            yield self._checked(item)
+            return
+        group = self._siblings[item.key] = group or _Siblings(item.dump, item.siblings)
+        group.positions.add(item.sibling)
+        group.waiting.append(item)
+        if len(group.positions) >= group.count:
+            yield from self._released(group)
+
+    def _released(self, group: _Siblings) -> Iterator[BulkInput]:
+        """Yield the waiting rows. A key's first row replaces the stored values."""
+        # Nodes date each write, so the latest sibling goes last. An exact key takes only the first.
+        rows, group.waiting = group.waiting, []
+        rows.sort(key=lambda one: (one.wall_ms, one.sibling), reverse=self._is_exact)
+        for item in map(self._checked, rows):
+            if not isinstance(item, Item):
+                yield item
+            elif (code := hash((item.value, item.expiry_ms))) in group.hashes:
+                yield Omitted(repr(item.key))
+            else:
+                group.hashes.add(code)
+                yield Item(item.key, item.value, len(group.hashes) > 1, item.expiry_ms)
+
+    def _checked(self, item: DumpItem) -> BulkInput:
         if 0 < item.expiry_ms <= self._clock():
             self.notes[EXPIRED] += 1
             return Omitted(repr(item.key))
@@ -135,17 +166,7 @@ class WholeDump(Source):
             return Omitted(repr(item.key))
         if is_exact and self._objects and (types := self._objects.types.get(bytes(item.key))):
             return Item(item.key, types, False, item.expiry_ms)
-        loaded = self._siblings.pop(item.key, None)
-        if item.siblings == 1:
-            return item
-        if loaded is None or loaded.is_replaced_by(item):
-            loaded = _Siblings(item.dump, item.siblings)
-        self._siblings[item.key] = loaded
-        loaded.positions.add(item.sibling)
-        if (code := hash((item.value, item.expiry_ms))) in loaded.hashes:
-            return Omitted(repr(item.key))
-        loaded.hashes.add(code)
-        return Item(item.key, item.value, len(loaded.hashes) > 1, item.expiry_ms)
+        return item
 
 
 def _is_whole_pair(value: bytes) -> bool:
@@ -158,15 +179,16 @@ def _is_whole_pair(value: bytes) -> bool:
 
 
 def _is_lock(item: Item) -> bool:
-    from dynamo_ray.admin.exact import is_lock  # loads pyarrow
+    from dynamo_ray.admin.exact import is_marked_lock  # loads pyarrow
 
-    return is_lock(bytes(item.key), item.value, item.expiry_ms)
+    return is_marked_lock(bytes(item.key), item.value)
 
 
 def _as_row(item: BulkInput) -> tuple[Any, ...]:
     if not isinstance(item, DumpItem):
         return item
-    return *item, item.sibling, item.siblings, item.dump, isinstance(item.key, ExactKey)
+    more = item.sibling, item.siblings, item.wall_ms, item.dump
+    return *item, *more, isinstance(item.key, ExactKey)
 
 
 def _from_row(row: list[Any]) -> BulkInput:
@@ -176,5 +198,5 @@ def _from_row(row: list[Any]) -> BulkInput:
     if not more:
         return Item(*fields)
     item = DumpItem(ExactKey(fields[0]) if more.pop() else fields[0], *fields[1:])
-    item.sibling, item.siblings, item.dump = more
+    item.sibling, item.siblings, item.wall_ms, item.dump = more
     return item

@@ -17,10 +17,11 @@ from ..exits import CommandError, Exit, UsageError
 from ..options import EXACT, NO_KEY, ONE_KEY, QUORUM, Quorum, Target, flag, key_bytes, option
 from . import exact as exactly
 from . import list_keys, other_kinds
+from .object_text import MAGIC, contents_field, object_json
 from .trace import Output, Traces
 
 if TYPE_CHECKING:
-    from dynamo_ray.client.results import Found
+    from dynamo_ray.client.results import ExactFound, Found
 
 MIN_CELLS = 20
 DEGRADED = "fewer owners than R answered; this is what they and stand-ins hold"
@@ -52,9 +53,10 @@ async def get(
 ) -> None:
     """Print the value of KEY, byte for byte; in a terminal, as readable text.
 
-    A shared set, dict or flag is printed as one line of JSON. If the key has several concurrent
-    values, lists them on stderr and exits with code 6. With --prefix, prints one line per matching
-    key: the key, a tab and the value.
+    A shared set, dict or flag is printed as one line of JSON. A value of the codec "objects" or of
+    a class is JSON in a terminal, with --prefix, and under `contents` with --json. If the key has
+    several concurrent values, lists them on stderr and exits with code 6. With --prefix, prints one
+    line per matching key: the key, a tab and the value.
     """
     others = {"--read": reading.r, "--all": reading.every, "--strict": quorum.strict}
     exactly.check_kind(exact, {}, others)
@@ -80,18 +82,20 @@ async def get(
         if problem := shared.problem_of(siblings):
             render.log(f"note: {problem}", "yellow")
         if output.as_json and exact:
-            render.show_json(exactly.found_as_json(key_bytes(key), found) | traces.as_json())
+            render.show_json(_exact_as_json(key_bytes(key), found) | traces.as_json())
         elif output.as_json:
             render.show_json(found_as_json(key_bytes(key), found, siblings) | traces.as_json())
         elif reading.every:
             for position, one in enumerate(siblings):
-                render.show_json({"sibling": position, **one.as_json()}, pretty=False)
+                render.show_json({"sibling": position, **_as_json(one)}, pretty=False)
         if not found.found:
             raise CommandError(Exit.NOT_FOUND, f"key {render.quoted(key)} not found{elsewhere}")
         values = [found.value] if exact else shared.distinct_texts(siblings)
         if len(values) == 1 and not (output.as_json or reading.every):
             is_shared = bool(siblings and siblings[0].type_name)
             render.show_value(values[0] + b"\n" * is_shared)
+            if values[0].startswith(MAGIC) and not sys.stdout.isatty():
+                render.log("note: these are the bytes of an object; --json shows it as JSON", "dim")
         elif len(values) > 1 and not reading.every:
             _list_values(key, siblings)
 
@@ -117,6 +121,7 @@ async def _get_prefix(
     options = {"timeout_s": quorum.timeout} | ({} if exact else {"r": reading.r})
     is_empty, is_degraded, ambiguous = True, False, 0
     conflicts: list[bytes] = []
+    left_out: list[bytes] = []
     unreadable: dict[bytes, str] = {}
     async with connected(target) as connection:
         space = list_keys.key_space(connection.client.with_options(strict=quorum.strict), exact)
@@ -132,16 +137,18 @@ async def _get_prefix(
                 if is_conflict:
                     conflicts.append(key)
                 if as_json and exact:
-                    render.show_json(exactly.found_as_json(key, found), pretty=False)
+                    render.show_json(_exact_as_json(key, found), pretty=False)
                 elif as_json:
                     render.show_json(found_as_json(key, found, siblings), pretty=False)
+                elif _splits_line(key) and not sys.stdout.isatty():
+                    left_out.append(key)
                 elif not is_conflict:
                     ambiguous += _show(key, values)
         others = await other_kinds.of_prefix(connection.client, prefix, exact) if is_empty else ""
     if is_degraded:
         render.log(f"degraded: of some keys {DEGRADED}", "yellow")
     if ambiguous:
-        message = f"note: values with several lines, or keys with a tab ({ambiguous:,})"
+        message = f"note: values with several lines ({ambiguous:,})"
         render.log(f"{message}; --json keeps them apart", "yellow")
     if unreadable:
         key, problem = next(iter(unreadable.items()))
@@ -158,6 +165,11 @@ async def _get_prefix(
             f"{len(conflicts):,} key(s) have several concurrent values, for example "
             f"{render.preview(conflicts[0])!r}; use --all to print them",
         )
+    list_keys.check_none_left_out(left_out, "a tab, a line break or a NUL")
+
+
+def _splits_line(key: bytes) -> bool:
+    return b"\t" in key or bool(list_keys.BREAKS_LINE.search(key))
 
 
 def _show(key: bytes, values: Sequence[bytes]) -> int:
@@ -167,16 +179,25 @@ def _show(key: bytes, values: Sequence[bytes]) -> int:
         for value in values:
             render.show(f"{name}  {render.value_preview(value, width)}")
         return 0
+    values = [object_json(value).encode() or value for value in values]
     for value in values:
         sys.stdout.buffer.write(b"%b\t%b\n" % (key, value))
-    return sum(b"\n" in key + value or b"\t" in key for value in values)
+    return sum(b"\n" in value for value in values)
+
+
+def _as_json(shown: shared.Shown) -> dict[str, Any]:
+    return contents_field(shown.sibling.value) | shown.as_json()
+
+
+def _exact_as_json(key: bytes, found: ExactFound) -> dict[str, Any]:
+    return exactly.found_as_json(key, found) | contents_field(found.value)
 
 
 def found_as_json(key: bytes, found: Found, siblings: list[shared.Shown]) -> dict[str, Any]:
     return {
         **render.named("key", key),
         "found": found.found,
-        "values": [one.as_json() for one in siblings],
+        "values": [*map(_as_json, siblings)],
         "context": base64.b64encode(found.context).decode(),
         "degraded": found.degraded,
     }

@@ -38,6 +38,7 @@ DATABASES_PREFIX = SETS_PREFIX + b"db:"
 SCRIPTS_PREFIX = b"dynamo-ray:script:"
 COLUMNS_PREFIX = b"dynamo-ray:columns:"
 TURN_TAG = "dynamo-ray:turn:"  # begins the value of a turn's lease
+LOCK_TAG = "dynamo-ray-lock-"  # in the value of a lock, after its host and process id
 # LangGraph lists the keys under these, and would fail on those of another program.
 RESERVED = tuple(b"langgraph/%b/" % kind for kind in b"head turn data item piece".split())
 RANDOM_DIGITS, SET_DIGITS, SHA1_DIGITS, SHA256_DIGITS = 20, 32, 40, 64

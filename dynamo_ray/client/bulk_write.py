@@ -83,6 +83,7 @@ class Tally:
       permanently). A resumed run can skip that many.
     - `waits_for`: the error that currently blocks all writes, if any.
     - `stopped`: the error that aborted the bulk write, if any.
+    - `degraded`: how many of the `objects` were taken by fewer than W owners.
     """
 
     objects: int = 0
@@ -95,6 +96,7 @@ class Tally:
     left: int = field(default=0, compare=False, repr=False)
     waits_for: DynamoError | None = field(default=None, compare=False, repr=False)
     stopped: DynamoError | None = None
+    degraded: int = 0
 
     def refuse(self, refusal: Refusal) -> None:
         self.refused += 1
@@ -160,41 +162,44 @@ class ExpiryWriter:
         strict: bool,
         timeout_s: float | None,
         expiries_ms: Mapping[bytes, int] | None = None,
-    ) -> None:
+    ) -> dict[Any, Any]:
         from dynamo_ray.client.arguments import put_row
         from dynamo_ray.core.versions.expiry import TTL_MAX_MS, absolute_ttl
 
         client, expiries = self._client, expiries_ms or {}
         options = client._options(client._put_options, "w", w, strict, timeout_s)
 
-        async def put(key: bytes) -> None:
+        async def put(key: bytes) -> Any:
             row, now_ms = put_row(key, items[key], contexts.get(key), None), runtime.wall_ms()
             expiry_ms = min(expiries[key], now_ms + TTL_MAX_MS)
-            await client._write((*row[:-1], absolute_ttl(expiry_ms)), options)
+            return await client._write((*row[:-1], absolute_ttl(expiry_ms)), options)
 
         lasting = {key: value for key, value in items.items() if key not in expiries}
         beside = {key: context for key, context in contexts.items() if key in lasting}
         many = client.put_many(
             lasting, contexts=beside, ttl_s=ttl_s, w=w, strict=strict, timeout_s=timeout_s
         )
-        if failures := await failures_of(many, {key: put(key) for key in expiries}):
-            raise BatchError(failures)
+        return await results_of(many, {key: put(key) for key in expiries})
 
 
-async def failures_of(
-    many: Awaitable[Any], puts: Mapping[bytes, Awaitable[Any]]
-) -> dict[Any, DynamoError]:
-    """Run a `put_many` and single puts, which the client batches. Return the errors by key."""
+async def results_of(many: Awaitable[Any], puts: Mapping[bytes, Awaitable[Any]]) -> dict[Any, Any]:
+    """Run a `put_many` and single puts, which the client batches, as if they were one call."""
+    done: dict[Any, Any] = {}
     failures: dict[Any, DynamoError] = {}
     results = await asyncio.gather(many, *puts.values(), return_exceptions=True)
     for key, result in zip([None, *puts], results, strict=True):
         if isinstance(result, BatchError):
             failures |= result.failures
+            done |= result.results
         elif isinstance(result, DynamoError) and key is not None:
             failures[key] = result
         elif isinstance(result, BaseException):
             raise result
-    return failures
+        else:
+            done |= result if key is None else {key: result}
+    if failures:
+        raise BatchError(failures, done)
+    return done
 
 
 class _StuckError(Exception):
@@ -375,7 +380,7 @@ class _BulkWrite:
         self._on_progress(self._tally)
 
     async def _try(self, items: dict[bytes, Item]) -> dict[bytes, DynamoError]:
-        from dynamo_ray.client.results import CONCURRENT
+        from dynamo_ray.client.results import CONCURRENT, DegradedWritten
 
         options = self._options
         extra: dict[str, Any] = {}
@@ -383,8 +388,9 @@ class _BulkWrite:
         if expiries and not options.ttl_s:
             extra["expiries_ms"] = expiries  # such items need a client like ExpiryWriter
         sent = Stopwatch()
+        failures: dict[bytes, DynamoError] = {}
         try:
-            await self._client.put_many(
+            done = await self._client.put_many(
                 {key: item.value for key, item in items.items()},
                 contexts={key: CONCURRENT for key, item in items.items() if item.beside},
                 ttl_s=options.ttl_s,
@@ -397,8 +403,10 @@ class _BulkWrite:
             for key, failure in error.failures.items():
                 if may_have_applied(failure):
                     self._unknown.setdefault(key, (sent, failure))
-            return error.failures
-        return {}
+            done, failures = error.results, error.failures
+        if done:
+            self._tally.degraded += [*map(type, done.values())].count(DegradedWritten)
+        return failures
 
 
 def _is_temporary(error: DynamoError) -> bool:

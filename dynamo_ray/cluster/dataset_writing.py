@@ -1,6 +1,7 @@
 """The Ray tasks of `write_dataset`, which write Arrow tables to a cluster and count the rows."""
 
 import asyncio
+import warnings
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -11,7 +12,7 @@ import pyarrow as pa
 from dynamo_ray.add_ons.rows import catalog
 from dynamo_ray.add_ons.rows.column_types import ColumnTypes, types_of
 from dynamo_ray.add_ons.rows.encoding import Unreadable
-from dynamo_ray.add_ons.rows.row_codecs import row_encoder
+from dynamo_ray.add_ons.rows.row_codecs import recorded_name, row_encoder
 from dynamo_ray.add_ons.rows.writing import key_columns, keys_of, python_cells, row_items
 from dynamo_ray.client.arguments import value_bytes
 from dynamo_ray.client.async_client import AsyncClient
@@ -64,9 +65,17 @@ def sum_counts(parts: Iterable[Tally]) -> Tally:
         total.bytes += tally.bytes
         total.retried += tally.retried
         total.refused += tally.refused
+        total.degraded += tally.degraded
         for key, error in tally.failures.items():
             if len(total.failures) < MAX_REFUSALS:
                 total.failures[key] = error
+    if total.degraded:
+        warnings.warn(
+            f"{total.degraded:,} writes were degraded: fewer owners than W took them, so older"
+            " values may return when the others are back; strict=True refuses such writes",
+            RuntimeWarning,
+            stacklevel=3,
+        )
     if total.refused:
         raise _batch_error(total)
     return total
@@ -75,6 +84,7 @@ def sum_counts(parts: Iterable[Tally]) -> Tally:
 async def _write_rows(client: AsyncClient, writing: WriteSpec, given: Iterable[pa.Table]) -> Tally:
     key, prefix, is_json = writing.key, writing.prefix, writing.codec in JSON_ROWS
     encode = None if is_json else row_encoder(writing.codec, key)
+    codec = "json" if is_json else recorded_name(writing.codec)
     recorded: list[ColumnTypes] = []
 
     async def parts() -> AsyncIterator[Iterable[Item | Failure]]:
@@ -88,7 +98,7 @@ async def _write_rows(client: AsyncClient, writing: WriteSpec, given: Iterable[p
                     raise WrongTypeError(problem)
                 # The types go first, so that no row is ever stored without them.
                 if (types := types_of(table.schema)) not in recorded:
-                    await catalog.record(client, prefix, types, is_json)
+                    await catalog.record(client, prefix, types, codec)
                     recorded.append(types)
             except WrongTypeError as error:
                 for batch in table.to_batches(TABLE_ROWS):
@@ -103,7 +113,7 @@ async def _write_rows(client: AsyncClient, writing: WriteSpec, given: Iterable[p
         tally = await write_all(client, parts(), writing.options, lambda tally: None)
         # Another job may have deleted the types, if it found no rows yet.
         for types in recorded if tally.stopped is None else ():
-            await catalog.record(client, prefix, types, is_json)
+            await catalog.record(client, prefix, types, codec)
     return tally
 
 

@@ -50,7 +50,7 @@ def typed_array(kind: ColumnType, values: list[Any], is_json: bool) -> pa.Array:
         return _maps(kind, values, is_json)
     if name in LISTS:
         if is_json:  # earlier releases stored a vector with its shape
-            values = [_tensor(one, 1)["data"] if type(one) is dict else one for one in values]
+            values = [tensor_parts(one, 1)["data"] if type(one) is dict else one for one in values]
         return _lists(kind, _only(values, list, tuple, set, frozenset, deque, np.ndarray), is_json)
     if name in TENSORS:
         return _tensors(kind, values, is_json)
@@ -171,9 +171,9 @@ def _elements(value: Any) -> Any:
 
 def _tensors(kind: ColumnType, values: list[Any], is_json: bool) -> pa.Array:
     name, element, shape = kind
-    parts = [None if one is None else _tensor(one, shape) for one in values]
+    parts = [None if one is None else tensor_parts(one, shape) for one in values]
     for part in parts if is_json and element[0] in FLOATS else ():
-        if part and None in part["data"]:  # NaN is stored as null, which numpy cannot hold
+        if part and None in part["data"]:  # earlier releases stored NaN as null
             part["data"] = [math.nan if one is None else one for one in part["data"]]
     if name == "ragged_tensor":
         fields = {"data": ["large_list", element], "shape": ["list", ["int64"]]}
@@ -188,7 +188,7 @@ def _tensors(kind: ColumnType, values: list[Any], is_json: bool) -> pa.Array:
     return pa.ExtensionArray.from_storage(arrow, storage.cast(arrow.storage_type))
 
 
-def _tensor(value: Any, wanted: list[int] | int) -> dict[str, Any]:
+def tensor_parts(value: Any, wanted: list[int] | int) -> dict[str, Any]:
     """Return a tensor's flat data and shape. Raises unless it has the `wanted` shape or rank."""
     if type(value) is np.ndarray:
         value = {"data": value.ravel(), "shape": list(value.shape)}

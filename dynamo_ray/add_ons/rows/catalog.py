@@ -1,4 +1,4 @@
-"""Stores each dataset's column types in one linearizable key, named after the dataset's key prefix.
+"""Stores each dataset's column types and codec in one linearizable key, named after its prefix.
 
 The stored rows hold no types, so `write_dataset` and the `load` command write identical rows.
 """
@@ -6,9 +6,12 @@ The stored rows hold no types, so `write_dataset` and the `load` command write i
 import json
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from difflib import SequenceMatcher
+from typing import NamedTuple
 
 from dynamo_ray.add_ons.keys import COLUMNS_PREFIX
 from dynamo_ray.add_ons.rows.column_types import ColumnTypes, merged
+from dynamo_ray.add_ons.rows.records import forget_if_empty, has_rows, tables_within
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.bulk_write import RETRY_FIRST_S, RETRY_FOR_S
 from dynamo_ray.client.retries import retried
@@ -16,16 +19,24 @@ from dynamo_ray.core.backoff import Backoff
 from dynamo_ray.errors import BadRequestError, ConditionFailedError, WrongTypeError
 
 FORMAT = 1
+NAMED_TABLES = 20
 OVERLAP_ADVICE = 'use prefixes of which neither begins with the other, like "shop1:" and "shop11:"'
 
 
-async def record(client: AsyncClient, prefix: bytes, new: ColumnTypes, is_json: bool) -> None:
+class Format(NamedTuple):
+    """How a table's rows are stored. `codec` is a codec's name, "custom", or "" if unknown."""
+
+    columns: ColumnTypes
+    codec: str
+
+
+async def record(client: AsyncClient, prefix: bytes, new: ColumnTypes, codec: str) -> None:
     """Add `new` to the column types saved for `prefix`. Raises WrongTypeError if incompatible."""
     key = COLUMNS_PREFIX + prefix
 
     def change(stored: bytes | None) -> bytes:
-        columns = merged(_decoded(key, stored), new, is_json)
-        return json.dumps({"format": FORMAT, "columns": columns}).encode()
+        columns = merged(_decoded(key, stored), new, codec == "json")
+        return json.dumps({"format": FORMAT, "columns": columns, "codec": codec}).encode()
 
     await _retried(lambda: client.exact.update(key, change))
 
@@ -37,13 +48,9 @@ async def prepare(client: AsyncClient, prefix: bytes) -> None:
     """
 
     async def check() -> None:
-        is_new = True
-        for name, found in [one async for one in client.exact.scan(COLUMNS_PREFIX + prefix)]:
-            if await _has_rows(client, name.removeprefix(COLUMNS_PREFIX)):
-                is_new &= name != COLUMNS_PREFIX + prefix
-            else:
-                with suppress(ConditionFailedError):  # another job has written rows meanwhile
-                    await client.exact.delete(name, if_version=found.version)
+        for table in await _within(client, prefix):
+            await forget_if_empty(client, table)
+        is_new = not (await client.exact.get(COLUMNS_PREFIX + prefix)).found
         if is_new and (outer := await _enclosing(client, prefix)):
             inner = await nested(client, prefix)
             async for key in client.keys(prefix):
@@ -54,6 +61,36 @@ async def prepare(client: AsyncClient, prefix: bytes) -> None:
                     )
 
     await _retried(check)
+
+
+async def check_exists(client: AsyncClient, prefix: bytes) -> None:
+    """Raise BadRequestError, which names the recorded tables, if `prefix` selects no table.
+
+    A recorded table exists even without rows. One that `load` or `put` wrote has only its keys.
+    """
+
+    async def check() -> None:
+        if await _within(client, prefix) or await _enclosing(client, prefix):
+            return
+        keys = client.keys(prefix, limit=1, partial=True)  # the read itself reports an outage
+        if [key async for key in keys] or keys.degraded:
+            return
+        tables = await tables_within(client, b"")
+        tables.sort(key=lambda table: -SequenceMatcher(None, table, prefix).ratio())
+        names = ", ".join(map(_quoted, sorted(tables[:NAMED_TABLES])))
+        more = len(tables) - NAMED_TABLES
+        known = f"the tables are {names}" + f" and {more:,} more" * (more > 0)
+        raise BadRequestError(
+            f"there is no table with the prefix {_quoted(prefix)}, and no key begins with it;"
+            f" {known if tables else 'write_dataset has written none to this cluster'}; check"
+            " prefix= and the cluster"
+        )
+
+    await _retried(check)
+
+
+def _quoted(prefix: bytes) -> str:
+    return repr(prefix.decode(errors="backslashreplace"))
 
 
 async def nested(client: AsyncClient, prefix: bytes) -> tuple[bytes, ...]:
@@ -81,7 +118,7 @@ async def recorded(
             columns = _decoded(COLUMNS_PREFIX + name, stored[name])
             if name == prefix or (
                 all({one, one.partition(".")[0]} & columns.keys() for one in key)
-                and await _has_rows(client, name)
+                and await has_rows(client, name)
             ):
                 every = merged(every, columns, is_json)
                 prefixes += (name,)
@@ -89,6 +126,28 @@ async def recorded(
         return every, prefixes if prefix.startswith(prefixes) else (*prefixes, prefix), others
 
     return await _retried(read)
+
+
+async def formats(client: AsyncClient, prefix: bytes) -> dict[bytes, Format]:
+    """Return the formats of the tables whose keys may start with `prefix`, by their prefixes."""
+    stored = await _within(client, prefix) | await _enclosing(client, prefix)
+    found = {}
+    for name, one in stored.items():
+        try:
+            columns = _decoded(COLUMNS_PREFIX + name, one)
+        except WrongTypeError:
+            found[name] = Format({}, "")
+        else:
+            codec = json.loads(one or b"{}").get("codec") or await _guessed_codec(client, name)
+            found[name] = Format(columns, codec)
+    return found
+
+
+async def _guessed_codec(client: AsyncClient, prefix: bytes) -> str:
+    # Records up to release 0.11 have no codec, and rows of a class look like those of "objects".
+    async for _, row in client.scan(prefix, after=prefix or None, limit=1):
+        return "json" if all(value.startswith(b"{") for value in row.values) else ""
+    return "json"
 
 
 async def _within(client: AsyncClient, prefix: bytes) -> dict[bytes, bytes | None]:
@@ -100,11 +159,6 @@ async def _enclosing(client: AsyncClient, prefix: bytes) -> dict[bytes, bytes | 
     names = [COLUMNS_PREFIX + prefix[:end] for end in range(len(prefix))]
     found = await client.exact.get_many(names) if names else {}
     return {one.removeprefix(COLUMNS_PREFIX): found[one].value for one in names if found[one].found}
-
-
-async def _has_rows(client: AsyncClient, prefix: bytes) -> bool:
-    # The prefix itself is the key of no row, unless of an enclosing table.
-    return bool([key async for key in client.keys(prefix, limit=2) if key != prefix])
 
 
 def _decoded(key: bytes, stored: bytes | None) -> ColumnTypes:

@@ -15,16 +15,17 @@ from decimal import Decimal, InvalidOperation
 from typing import Any
 from unicodedata import is_normalized
 
-WHICH_ENCODING = "--encoding says what they are (cp1252 for most files of Windows and Excel)"
 PANDAS = "in pandas, export one row per line with to_json(orient='records', lines=True)"
 
-KEPT_BYTES = f"kept as they are: bytes that are not UTF-8; if they are text, {WHICH_ENCODING}"
 DECOMPOSED = "keys with accents spelled as on macOS (NFD); `get` needs this spelling, too"
 NESTED = "keys that are objects or lists, as JSON"
 KEY_SEPARATOR = b":"
 ESCAPED_KEY = "keys in which a colon or backslash within a field got a backslash before it"
 AS_BASE64 = "base64 in the JSON: binary values"
-NON_FINITE_NOTE = "null in the JSON: numbers that are NaN or infinite"
+NON_FINITE = (
+    "the row has NaN or infinity, which JSON cannot hold; replace them with null, or write the"
+    ' table with write_dataset and codec="objects"'
+)
 PADDED = "keys that begin or end with a space or the like; `get` needs it, too"
 BLANK = "[ \t\r\n\v\f\0\xa0\u2007\u202f\u3000\u200b\u2060\ufeff]"  # also zero-width
 # Keys that are stored unchanged but reported in a note, because they may not be what was meant.
@@ -121,7 +122,7 @@ class RowEncoder:
     """Encodes keys, cells and rows, and collects warnings. Raises ValueError for an invalid row."""
 
     if_missing: str  # the advice for a row that lacks a value
-    keeps_bytes: bool = False  # whether text may hold bytes that are not UTF-8
+    allows_nan: bool = False  # and infinity, as Python's `json` writes them
     notes: set[str] = field(default_factory=set)
 
     def key(self, row: dict[str, Any], columns: Sequence[str]) -> bytes:
@@ -152,13 +153,7 @@ class RowEncoder:
                 self.notes.add(list(UNUSUAL_KEYS)[(unusual.lastindex or 1) - 1])
             elif is_decomposed(text):
                 self.notes.add(DECOMPOSED)
-        try:
-            return text.encode()
-        except UnicodeEncodeError:
-            if not self.keeps_bytes:
-                raise
-        self.notes.add(KEPT_BYTES)
-        return text.encode(errors="surrogateescape")
+        return text.encode()
 
     def _non_text_cell(
         self, row: dict[str, Any], column: str, found: Any, is_key: bool
@@ -199,9 +194,8 @@ class RowEncoder:
             return value.text
         if isinstance(value, JsonText):
             return self._verbatim_json(value.value if value.is_nested else value.text)
-        if isinstance(value, float) and not math.isfinite(value):
-            self.notes.add(NON_FINITE_NOTE)
-            return "null"
+        if isinstance(value, float) and not (self.allows_nan or math.isfinite(value)):
+            raise ValueError(NON_FINITE)
         if isinstance(value, dict):
             fields = (
                 f"{json.dumps(k, ensure_ascii=False)}: {self._verbatim_json(v)}"

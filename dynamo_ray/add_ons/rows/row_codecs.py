@@ -2,10 +2,10 @@
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, get_args
 
 from dynamo_ray.add_ons.rows.instances import from_cell
-from dynamo_ray.codecs import codec
+from dynamo_ray.codecs import CodecName, codec
 from dynamo_ray.codecs.converters import MismatchError
 from dynamo_ray.codecs.records import field_names
 from dynamo_ray.codecs.typed import TypedCodec
@@ -51,6 +51,13 @@ def row_converter(given: Any, key: Sequence[str] = ()) -> Callable[[Any], Any] |
     if aliases := {fields[name]: name for name in key if fields.get(name) and name not in own}:
         return lambda value: {aliases.get(name, name): one for name, one in to_dict(value).items()}
     return to_dict
+
+
+def recorded_name(given: Any) -> str:
+    """Return the name of a codec in a table's record, which is "custom" if it needs users' code."""
+    found = codec(given)
+    name: Any = found.name
+    return name if name in get_args(CodecName) and found == codec(name) else "custom"
 
 
 def _typed(given: Any) -> TypedCodec | None:

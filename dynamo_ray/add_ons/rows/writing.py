@@ -14,7 +14,7 @@ import pyarrow as pa
 from dynamo_ray.add_ons.rows import times
 from dynamo_ray.add_ons.rows.column_reader import ColumnReader, Leaf, masked, read_lists
 from dynamo_ray.add_ons.rows.column_types import LISTS, PICKLED, ColumnType, described, is_vector
-from dynamo_ray.add_ons.rows.encoding import NON_FINITE_NOTE, UNUSUAL_KEYS, RowEncoder, Unreadable
+from dynamo_ray.add_ons.rows.encoding import UNUSUAL_KEYS, RowEncoder, Unreadable
 from dynamo_ray.add_ons.rows.parquet_metadata import WriterMetadata
 from dynamo_ray.client.bulk_write import Failure, Item
 from dynamo_ray.errors import BadRequestError, DynamoError, WrongTypeError
@@ -36,7 +36,7 @@ def keys_of(
 ) -> list[bytes | DynamoError]:
     """Return one entry per row: the key built from its `key` columns, or an error if that fails."""
     names = [name for name in key_columns(key, batch.schema.names) if name in batch.schema.names]
-    columns = {name: _json_cells(name, batch[name], is_key=True) for name in names}
+    columns = {name: json_cells(name, batch[name], is_key=True) for name in names}
     encoder = RowEncoder(NULL_KEY)
     keys: list[bytes | DynamoError] = []
     for at in range(len(batch)):
@@ -58,7 +58,7 @@ def row_items(
     """Encode each row with `encode` (default: JSON); yield an Item, or a Failure on error."""
     names, encoder = table.column_names, RowEncoder(NULL_KEY)
     for batch in table.to_batches(BATCH_ROWS):
-        columns = [(python_cells if encode else _json_cells)(name, batch[name]) for name in names]
+        columns = [(python_cells if encode else json_cells)(name, batch[name]) for name in names]
         for found, *cells in zip(keys_of(batch, key, prefix), *columns, strict=True):
             if isinstance(found, DynamoError):
                 yield Failure(None, found)
@@ -72,9 +72,6 @@ def row_items(
                 yield Failure(found, error)
             except (ValueError, TypeError) as error:
                 yield Failure(found, BadRequestError(str(error)))
-    if NON_FINITE_NOTE in encoder.notes:
-        note = 'write_dataset stores NaN and infinity as null in JSON; codec="objects" keeps them'
-        warnings.warn(note, stacklevel=1)
 
 
 def vectors(tensors: pa.ExtensionArray) -> pa.Array:
@@ -83,7 +80,7 @@ def vectors(tensors: pa.ExtensionArray) -> pa.Array:
     return storage.flatten()[0] if pa.types.is_struct(storage.type) else storage
 
 
-def _json_cells(name: str, array: pa.Array, is_key: bool = False) -> list[Any]:
+def json_cells(name: str, array: pa.Array, is_key: bool = False) -> list[Any]:
     if getattr(array.type, "extension_name", "") == PICKLED:
         return [(_object_key if is_key else _object_cell)(name, one) for one in array.to_pylist()]
     if not is_key and is_vector(described(array.type)):
@@ -96,7 +93,7 @@ def _object_key(name: str, value: Any) -> Any:
     if isinstance(value, int | UUID):  # Arrow may have no type for these
         return value
     with suppress(pa.ArrowException):
-        return _json_cells(name, pa.array([value]))[0]
+        return json_cells(name, pa.array([value]))[0]
     return Unreadable(f"a {type(value).__name__} cannot be a key; convert the column {name!r}")
 
 

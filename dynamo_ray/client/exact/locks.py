@@ -8,6 +8,7 @@ import time
 from contextlib import suppress
 from typing import NoReturn, Self
 
+from dynamo_ray.add_ons.keys import LOCK_TAG
 from dynamo_ray.client.arguments import Key, key_bytes, seconds_of, ttl_ms_of
 from dynamo_ray.client.blocking.background import detach_call, is_exiting
 from dynamo_ray.client.blocking.methods import BlockingMethods
@@ -71,8 +72,9 @@ class _BaseLock:
                 "a lock can be entered only once; call exact.lock for each `with` block"
             ) from None
         # Chosen only now, because processes that were forked since `__init__` need different ones.
-        # A restore recognises locks by this form (admin/exact.py).
-        name = f"{socket.gethostname()}:{runtime.process_id()}:{runtime.random_bytes(8).hex()}"
+        # A restore and `load` recognise locks by this form (admin/exact.py).
+        token = LOCK_TAG + runtime.random_bytes(8).hex()
+        name = f"{socket.gethostname()}:{runtime.process_id()}:{token}"
         self._driver.machine.value = name.encode()
 
     def _report_loss(self, raised: BaseException | None) -> None:

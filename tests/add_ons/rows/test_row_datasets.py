@@ -181,11 +181,11 @@ def test_cells_of_csv_get_their_types_from_a_schema(store: Store, tmp_path: Path
 
 
 @pytest.mark.parametrize("kind", [pa.float32(), pa.float64()])
-def test_nan_and_infinity_become_null_only_in_json(store: Store, kind: Any) -> None:
+def test_nan_and_infinity_are_refused_only_in_json(store: Store, kind: Any) -> None:
     table = pa.table({"id": range(4), "x": pa.array([np.nan, -np.inf, None, -0.0], kind)})
-    with pytest.warns(UserWarning, match="NaN and infinity as null"):
+    with pytest.raises(BatchError, match=r'2 of 4 .*codec="objects"'):
         store.write(table)
-    assert store.stored()["0"] == b'{"id": 0, "x": null}'
+    assert store.stored().keys() == {"2", "3"}
     store.write(table, codec="objects")
     assert repr(store.read(codec="objects")["x"].to_pylist()) == "[nan, -inf, None, -0.0]"
 
@@ -505,3 +505,26 @@ def test_table_never_overwrites_a_row_of_another(store: Store) -> None:
     assert store.stored() == {"11": b'{"id": 11}', "2": b'{"id": 2}', "21": b'{"id": 1}'}
     store.client.delete(f"{store.prefix}21")
     store.write({"id": [21]})
+
+
+def test_missing_table_is_an_error_that_names_the_existing_ones(store: Store) -> None:
+    first, second = f"{store.prefix}v1:", f"{store.prefix}v2:"
+    for prefix in first, second:
+        store.write({"id": [1]}, prefix=prefix)
+    with pytest.raises(BadRequestError, match=f"no table .*v9:'.*'{first}', '{second}'"):
+        store.read(prefix=f"{store.prefix}v9:")
+    assert store.client.delete_prefix(first) == 1
+    with pytest.raises(BadRequestError, match=f"'{second}'") as dropped:
+        store.read(prefix=first)
+    assert str(dropped.value).count(first) == 1
+
+
+def test_empty_table_or_selection_is_no_missing_table(store: Store) -> None:
+    def blocks(name: str) -> Any:
+        return dynamo_ray.read_dataset(**store._options | {"prefix": store.prefix + name})
+
+    store.write(prefix=f"{store.prefix}empty:")
+    store.write({"id": [1]}, prefix=f"{store.prefix}full:")
+    store.put({"put:1": b"{}"})
+    assert blocks("empty:") == blocks("full:2") == []
+    assert len(blocks("put:")) == len(blocks("put:1")) == 1

@@ -173,7 +173,8 @@ def test_edited_contents_of_a_shared_value_stop_the_load(load):
         load([flag | {"contents": True}])
 
 
-def test_a_dump_that_was_saved_in_another_encoding_stops_the_load(dumped, load):
+def test_a_dump_that_was_saved_in_another_encoding_stops_the_load(dumped, load, monkeypatch):
+    monkeypatch.setattr("cli.bulk.part_files.check_whole_text", lambda *_: None)  # as for a pipe
     lines = dumped("csv", [(b"k", "Käse".encode(), 0)])
     with pytest.raises(DumpError, match="--encoding"):
         load([line.decode("utf-8-sig").encode("cp1252") for line in lines])

@@ -231,8 +231,8 @@ def test_load_reads_stdin_and_dump_writes_stdout(
 ) -> None:
     table = "piped;name\npiped-1;ä\n".encode("cp1252")
     done = dr("load", "-", "--format", "csv", "--key", "piped", "--value", "name", stdin=table)
-    assert done.code == 0 and "--encoding" in done.err and "semicolons" in done.err
-    assert dr("get", "piped-1").out == b"\xe4"
+    assert done.code == 1 and "--encoding" in done.err and "semicolons" in done.err
+    assert dr("get", "piped-1").code == 3
     table = table.replace(b"name", b"n\xe4me")
     done = dr("load", "-", "--format", "csv", "--key", "piped", "--value", "näme", stdin=table)
     assert done.code == 2 and "piped, n\\xe4me" in done.err and "--encoding" in done.err
@@ -390,13 +390,16 @@ def test_dump_and_load_judge_expiry_by_the_clusters_time(dr, carts, tmp_path, mo
     assert [row["expiry_ms"] > before + 1_000_000 for row in rows] == [True] * len(kind)
 
 
-def test_load_creates_no_lock(dr, carts, tmp_path):
-    file = str(tmp_path / "dump.ndjson")
-    dr("put", "dumped-lock", "host:12:0123abcd", "--exact", "--ttl", "1000")
-    dr("dump", file, "--prefix", "dumped-lock", "--exact")
-    dr("delete", "dumped-lock", "--exact")
+def test_load_creates_no_lock_but_values_that_resemble_one(dr, carts, tmp_path):
+    file, session = str(tmp_path / "dump.ndjson"), "ada:1042:9f3c2b1a9f3c2b1a"
+    dr("put", "dumped-lock-like", session, "--exact", "--ttl", "1000")
+    with client_at(carts.address, carts.cluster.token, timeout_s=30) as client:
+        with client.exact.lock("dumped-lock", ttl_s=1000):
+            dr("dump", file, "--prefix", "dumped-lock", "--exact")
+    dr("delete", "dumped-lock-like", "--exact")
     assert "locks that were held" in dr("load", file, "--exact").err
     assert dr("get", "dumped-lock", "--exact").code == 3
+    assert dr("get", "dumped-lock-like", "--exact").out.decode() == session
 
 
 def test_exact_rows_at_the_end_of_a_long_dump_stop_the_load_before_any_write(

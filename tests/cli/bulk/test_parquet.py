@@ -160,7 +160,7 @@ def test_pandas_range_index_is_loaded_as_a_column(tmp_path: Path) -> None:
 
     rows = loaded(with_index("id", 600), "id").rows
     assert rows == {str(10 + 2 * i): {"key": i, "v": 0, "id": 10 + 2 * i} for i in range(600)}
-    assert "without a name" in loaded(with_index(None, 600)).notes
+    assert loaded(with_index(None, 600)).rows["1"]["__index_level_0__"] == 12
     assert "the index 'id' is left out" in loaded(with_index("id", 5)).notes
     with pytest.raises(CommandError, match="index=True"):
         loaded(with_index("id", 5), "id")

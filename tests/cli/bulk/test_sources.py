@@ -272,6 +272,13 @@ def test_key_and_value_columns_can_be_chosen(tmp_path: Path) -> None:
     assert read(file, "id", "v")[0] == {b"7": b"text", b"x": b'{"n": [1]}'}
 
 
+@pytest.fixture
+def as_pipe(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Read files only once, like a pipe."""
+    monkeypatch.setattr("cli.bulk.part_files.check_whole_text", lambda *_: None)
+
+
+@pytest.mark.usefixtures("as_pipe")
 def test_bad_rows_are_listed_with_their_line(tmp_path: Path) -> None:
     file = ndjson(
         tmp_path,
@@ -290,7 +297,7 @@ def test_bad_rows_are_listed_with_their_line(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("ending", ["ndjson", "json"])
-def test_nan_becomes_null_and_duplicate_fields_are_refused(tmp_path: Path, ending: str) -> None:
+def test_nan_and_duplicate_fields_are_refused(tmp_path: Path, ending: str) -> None:
     rows = [
         '{"key": "a", "v": [NaN, -Infinity, "NaN", 1.50e2]}',
         '{"key": "b", "v": 1, "v": 2}',
@@ -301,15 +308,12 @@ def test_nan_becomes_null_and_duplicate_fields_are_refused(tmp_path: Path, endin
     file.write_text("\n".join(rows) if ending == "ndjson" else "[" + ",\n".join(rows) + "]")
     source = open_source(file, None, Columns(), SizeLimits())
     items, refused = split(source)
-    assert items == [
-        Item(b"a", b'{"key": "a", "v": [null, null, "NaN", 1.50e2]}'),
-        Item(b"d", rows[3].encode()),
+    assert items == [Item(b"d", rows[3].encode())]
+    assert [(one.where, "several fields" in one.why, "NaN" in one.why) for one in refused] == [
+        ("line 1", False, True),
+        ("line 2", True, False),
+        ("line 3", True, False),
     ]
-    assert [(one.where, "several fields" in one.why) for one in refused] == [
-        ("line 2", True),
-        ("line 3", True),
-    ]
-    assert [rows for note, rows in source.notes.items() if "NaN" in note] == [1]
 
 
 def test_duplicate_json_field_is_refused_only_in_the_fields_chosen_as_key_or_value(
@@ -369,14 +373,6 @@ def test_tsv_is_split_at_tabs(tmp_path: Path) -> None:
     file = tmp_path / "rows.tsv"
     file.write_text("key\tv\na,b\tc\n")
     assert read(file, None, "v")[0] == {b"a,b": b"c"}
-
-
-def test_non_utf8_csv_cells_are_kept_as_bytes(tmp_path: Path) -> None:
-    file = tmp_path / "rows.csv"
-    file.write_bytes(b"key,v\n\xe9,\xff\x00\n")
-    assert read(file, None, "v")[0] == {b"\xe9": b"\xff\x00"}
-    # JSON cannot hold these bytes, so the row is refused instead of altered.
-    assert read(file)[1].keys() == {"line 2"}
 
 
 def test_csv_rows_with_wrong_column_count_are_refused(tmp_path: Path) -> None:
@@ -489,15 +485,17 @@ def test_whole_csv_row_is_stored_unchanged(
     assert read(file, bounds=SizeLimits()) == ({b"a": json.dumps(stored).encode()}, {})
 
 
-def test_unnamed_columns_are_omitted_with_a_warning(tmp_path: Path) -> None:
-    """Unnamed columns, such as a pandas index or remarks in a margin, are dropped with a note."""
+def test_unnamed_columns_are_stored_under_the_names_of_pandas(tmp_path: Path) -> None:
     file = tmp_path / "rows.csv"
-    file.write_text(",key,v,, \n0,a,1,,\n1,b,2,so,what\n,c,3,,\n")
+    file.write_text(",key,v,, \n0,a,1,,\n1,b,2,so,x\n,c,3,,\n")
     source = open_source(file, None, Columns(), SizeLimits())
     assert split(source) == (
         [
-            Item(b"a", b'{"key": "a", "v": "1"}'),
-            Item(b"b", b'{"key": "b", "v": "2"}'),
+            Item(b"a", b'{"Unnamed: 0": "0", "key": "a", "v": "1"}'),
+            Item(
+                b"b",
+                b'{"Unnamed: 0": "1", "key": "b", "v": "2", "Unnamed: 3": "so", "Unnamed: 4": "x"}',
+            ),
             Item(b"c", b'{"key": "c", "v": "3"}'),
         ],
         [],
@@ -505,9 +503,13 @@ def test_unnamed_columns_are_omitted_with_a_warning(tmp_path: Path) -> None:
     assert source.notes == {NAMELESS: 2}
     with pytest.raises(CommandError, match=r"the columns are key, v$"):
         read(file, "id")
-    table = parquet(tmp_path, {"key": ["a"], "__index_level_0__": [7]})
+    file.write_text(",Unnamed: 0,key\n0,1,a\n")  # pandas has read and saved it twice
+    assert read(file, bounds=SizeLimits())[0] == {
+        b"a": b'{"Unnamed: 0.1": "0", "Unnamed: 0": "1", "key": "a"}'
+    }
+    table = parquet(tmp_path, {"key": ["a"], "__index_level_0__": [7], "": [8]})
     source = open_source(table, None, Columns(), SizeLimits())
-    assert list(source) == [Item(b"a", b'{"key": "a"}')] and NAMELESS in source.notes
+    assert list(source) == [Item(b"a", b'{"key": "a", "__index_level_0__": 7, "Unnamed: 2": 8}')]
     assert set(read(table, "__index_level_0__")[0]) == {b"7"}
 
 
@@ -664,6 +666,7 @@ def test_csv_column_names_match_in_any_case(tmp_path: Path) -> None:
     assert read(file, "KEY", "v")[0] == {b"2": b"3"}
 
 
+@pytest.mark.usefixtures("as_pipe")
 def test_non_utf8_csv_hints_at_encoding_option(tmp_path: Path) -> None:
     file = tmp_path / "rows.csv"
     file.write_bytes(CSV.encode("cp1252"))
@@ -671,13 +674,12 @@ def test_non_utf8_csv_hints_at_encoding_option(tmp_path: Path) -> None:
     assert set(items) == {b"p3"} and len(refused) == 2
     assert all("--encoding" in why for why in refused.values())
     assert read(file, bounds=SizeLimits(), encoding="cp1252") == (WANTED, {})
-    source = open_source(file, None, Columns(None, "name"), SizeLimits())
-    assert Item(b"p1", b"K\xe4se") in list(source)
-    assert [(rows, "--encoding" in note) for note, rows in source.notes.items()] == [(2, True)]
+    assert set(read(file, None, "name", SizeLimits())[0]) == {b"p3"}
     refused = open_source(file, None, Columns(), SizeLimits())
     assert len(split(refused)[1]) == 2 and not refused.notes, "refused rows must produce no note"
 
 
+@pytest.mark.usefixtures("as_pipe")
 def test_data_not_matching_given_encoding_is_refused(tmp_path: Path) -> None:
     file = tmp_path / "rows.csv"
     file.write_bytes(b"key,v\na,\x81\nb,\xe4\n")
@@ -729,7 +731,7 @@ def test_row_with_unclosed_quote_is_refused(tmp_path: Path) -> None:
     file = tmp_path / "rows.csv"
     file.write_text('key,v\na,1\nb,"2\nc,3\n')
     items, refused = read(file, None, "v")
-    assert items == {b"a": b"1"} and "never closed" in refused["line 3"]
+    assert items == {b"a": b"1"} and "never closed" in refused["lines 3 to 4"]
 
 
 @pytest.mark.parametrize(
@@ -758,7 +760,7 @@ def test_error_for_an_unclosed_quote_names_the_backslash_escape_as_its_cause(
     file = tmp_path / "rows.csv"
     file.write_text('key,v\na,1\nb,"x\\""\nc,2\n')
     items, refused = read(file, None, "v")
-    assert items == {b"a": b"1"} and "Spark" in refused["line 3"]
+    assert items == {b"a": b"1"} and "Spark" in refused["lines 3 to 4"]
     file.write_text('key,"na\\"me"\na,1\n')
     assert read(file, None, 'na\\me"') == ({b"a": b"1"}, {})
     with pytest.raises(
@@ -1101,19 +1103,18 @@ def test_json_numbers_keep_their_digits(tmp_path: Path) -> None:
     file = ndjson(
         tmp_path,
         f'{{"key": {number}, "v": 1.50}}',
-        f'{{"key": "a", "v": {{"n": [{number}, 1e400, NaN, 0.5, "ä"]}}}}',
+        f'{{"key": "a", "v": {{"n": [{number}, 1e400, 0.5, "ä"]}}}}',
         f'{{"key": "b", "v": {number}}}',
     )
     source = open_source(file, None, Columns(None, "v"), SizeLimits())
     assert split(source) == (
         [
             Item(number.encode(), b"1.50"),
-            Item(b"a", f'{{"n": [{number}, 1e400, null, 0.5, "ä"]}}'.encode()),
+            Item(b"a", f'{{"n": [{number}, 1e400, 0.5, "ä"]}}'.encode()),
             Item(b"b", number.encode()),
         ],
         [],
     )
-    assert [rows for note, rows in source.notes.items() if "NaN" in note] == [1]
 
 
 def test_float32_is_written_with_shortest_digits(tmp_path: Path) -> None:
@@ -1145,14 +1146,11 @@ def test_nan_key_is_refused(tmp_path: Path) -> None:
     assert set(items) == {b"2.5"} and set(found.values()) == {why}
 
 
-def test_parquet_nan_becomes_null_with_a_warning(tmp_path: Path) -> None:
+def test_parquet_row_with_nan_is_refused_unless_that_is_the_whole_value(tmp_path: Path) -> None:
     file = parquet(tmp_path, {"key": ["a", "b"], "v": [float("nan"), 1.5]})
-    source = open_source(file, None, Columns(), SizeLimits())
-    assert split(source)[0] == [
-        Item(b"a", b'{"key": "a", "v": null}'),
-        Item(b"b", b'{"key": "b", "v": 1.5}'),
-    ]
-    assert [rows for note, rows in source.notes.items() if "NaN" in note] == [1]
+    items, refused = read(file)
+    assert items == {b"b": b'{"key": "b", "v": 1.5}'} and "NaN" in refused["row 1"]
+    assert read(file, None, "v") == ({b"a": b"NaN", b"b": b"1.5"}, {})
 
 
 def test_timestamp_out_of_python_range_refuses_only_its_row(tmp_path: Path) -> None:

@@ -68,7 +68,11 @@ def test_get_prefix_warns_of_newlines_and_tabs(dr: Command) -> None:
     dr("put", "unclear:1", "two\nlines")
     dr("put", "unclear:2", "a\ttab")
     found = dr("get", "--prefix", "unclear:")
-    assert found.code == 0 and "several lines, or keys with a tab (1); --json" in found.err
+    assert found.code == 0 and "several lines (1); --json" in found.err
+    for key in "unclear:3\tx", "unclear:3\nx":
+        dr("put", key, "v")
+    found = dr("get", "--prefix", "unclear:3")
+    assert (found.code, found.out) == (9, b"") and "2 key(s)" in found.err
 
 
 def test_get_prefix_in_terminal_prints_one_line_per_value(

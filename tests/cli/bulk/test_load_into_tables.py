@@ -1,0 +1,141 @@
+"""Rows that `load` puts into a table of `write_dataset` get its format, or are refused."""
+
+import json
+from dataclasses import dataclass
+from types import SimpleNamespace
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+import dynamo_ray
+from dynamo_ray.errors import UnavailableError
+from tests.add_ons.rows.test_row_datasets import DAY, EVERY
+
+pytestmark = pytest.mark.extended
+PARTITIONS = 4
+ROWS = pa.table({"id": [1], "spend": [0.5], "day": [DAY], "zip": ["01"], "tags": [[1]]})
+HEADER = "id,spend,day,zip,tags\n"
+CORRECTED = HEADER + "1,2.5,2026-03-04,007,[2]\n"
+
+
+@dataclass
+class Spend:
+    spend: float
+
+
+class Table:
+    def __init__(self, dr, client):
+        self.dr, self.client = dr, client
+
+    def write(self, rows, codec, prefix="t:"):
+        dataset = SimpleNamespace(tasks=[[rows]], write_datasink=None, schema=lambda **_: None)
+        dynamo_ray.write_dataset(dataset, "carts", key="id", prefix=prefix, codec=codec)
+        return self.stored()
+
+    def load(self, text, *options, prefix="t:"):
+        words = "-", "--format", "csv", "--key", "id", "--prefix", prefix, *options
+        return self.dr("load", *words, stdin=text.encode())
+
+    def stored(self):
+        return {key: found.value for key, found in self.client.scan("")}
+
+
+@pytest.fixture
+def table(dr, carts, monkeypatch):
+    module = "dynamo_ray.actors.ray_data.datasets"
+    monkeypatch.setattr(f"{module}.write_to", lambda data, write: map(write, data.tasks))
+    with dynamo_ray.connect("carts", timeout_s=30) as client:
+        yield Table(dr, client)
+        client.delete_many([*client.keys("")])
+        for key in [*client.exact.keys("")]:
+            client.exact.delete(key)
+
+
+@pytest.mark.parametrize("codec", [None, "objects"])
+def test_export_gives_the_bytes_of_write_dataset(table, tmp_path, codec):
+    rows = EVERY.append_column("limit", [[float("inf") if codec else 1.0] * 3])
+    before = table.write(rows, codec)
+    table.client.delete_many(before)
+    pq.write_table(rows, file := tmp_path / "rows.parquet")
+    done = table.dr("load", str(file), "--key", "id", "--prefix", "t:")
+    assert done.code == 0, done.err
+    assert table.stored() == before
+
+
+@pytest.mark.parametrize("codec", ["json", "objects", "cloudpickle"])
+def test_cells_of_csv_get_the_types_of_the_table(table, codec):
+    table.write(ROWS, codec)
+    assert table.load(HEADER + "1.0,2,2026-03-04,007,[2]\n2,,,,\n").code == 0
+    day = "2026-03-04" if codec == "json" else DAY
+    assert repr([*map(dynamo_ray.codec(codec).decode, table.stored().values())]) == repr(
+        [
+            {"id": 1, "spend": 2.0, "day": day, "zip": "007", "tags": [2]},
+            {"id": 2, "spend": None, "day": None, "zip": "", "tags": None},
+        ]
+    )
+
+
+@pytest.mark.parametrize("codec", ["json", "objects"])
+@pytest.mark.parametrize(
+    ("text", "options", "cause"),
+    [
+        (HEADER + "1,much,,,\n", (), "'spend'"),
+        (HEADER + "1.5,1,,,\n", (), "'id'"),
+        ("id,Spend\n1,2\n", (), "'Spend'"),
+        ("id,sibling,siblings,wall_ms\n1,0,1,5\n", (), "a dump's columns"),
+        (CORRECTED, ("--value", "spend"), "no row"),
+    ],
+)
+def test_row_that_does_not_fit_is_listed(table, codec, text, options, cause):
+    before = table.write(ROWS, codec)
+    done = table.load(text, *options)
+    assert done.code == 1 and cause in done.err and table.stored() == before
+
+
+def test_table_is_found_by_the_whole_key(table, tmp_path):
+    before = table.write(pa.table({"id": ["a"]}), "objects")
+    (folder := tmp_path / "files").mkdir()
+    (folder / "t:a").write_text("text")
+    assert table.dr("load", str(folder)).code == 1 and table.stored() == before
+    assert table.load("id\nt:a\nother\n", prefix="").code == 0
+    assert [value[:1] for value in table.stored().values()] == [b"{", b"\xc1"]
+
+
+def test_table_without_a_prefix_takes_only_its_own_rows(table):
+    table.write(ROWS, "objects", prefix="")
+    assert table.load(CORRECTED, prefix="").code == table.load(CORRECTED).code == 0
+    assert table.load("id,name\nx,y\n", prefix="").code == 0
+    assert [value[:1] for value in table.stored().values()] == [b"\xc1", b"{", b"{"]
+
+
+def test_table_of_a_class_is_refused(table):
+    before = table.write(ROWS.select(["id", "spend"]), Spend)
+    done = table.load("id,spend\n1,2\n")
+    assert done.code == 1 and "write_dataset" in done.err and table.stored() == before
+
+
+@pytest.mark.parametrize(("codec", "code"), [("json", 0), ("objects", 1)])
+def test_table_of_an_earlier_release_takes_rows_only_if_it_is_json(table, codec, code):
+    before = table.write(ROWS, codec)
+    record = json.loads(table.client.exact.get(key := "dynamo-ray:columns:t:").value)
+    del record["codec"]
+    table.client.exact.put(key, json.dumps(record).encode())
+    assert table.load(CORRECTED).code == code and (table.stored() == before) == bool(code)
+
+
+@pytest.mark.parametrize(("codec", "code"), [("json", 0), ("objects", 4)])
+def test_outage_of_the_records_stops_only_a_load_over_objects(table, monkeypatch, codec, code):
+    async def unavailable(*_):
+        raise UnavailableError(2, 1)
+
+    before = table.write(ROWS, codec)
+    monkeypatch.setattr("dynamo_ray.add_ons.rows.catalog.formats", unavailable)
+    monkeypatch.setattr("dynamo_ray.client.bulk_write.RETRY_FOR_S", 0.2)
+    assert table.load(CORRECTED).code == code and (table.stored() == before) == bool(code)
+
+
+def test_dump_of_a_table_with_another_codec_is_refused(table):
+    table.write(ROWS, "json")
+    dump, before = table.dr("dump", "-").out, table.write(ROWS, "objects")
+    assert table.dr("load", "-", stdin=dump).code == 8 and table.stored() == before
