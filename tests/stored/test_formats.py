@@ -69,6 +69,11 @@ FORMATS = {
     "532e5e6c": ("the mark of bytecode", "pickles/marked.json.xz", "test_bytecode.py"),
     "51482030": ("the revision in a manifest", "revision", "test_revision.py"),
     "53aa9e1a": ("dumps of both kinds of keys", "both_kinds", "../cli/bulk/test_both_kinds.py"),
+    "c0764262": (
+        "objects in dumps, a table's codec",
+        "object_dumps",
+        "../cli/bulk/test_object_dumps.py",
+    ),
     "6d366d5a": ("the date of a snapshot", "dated_snapshot", "test_dated_snapshot.py"),
     "6ca47d57": ("the key redis_consistency", "redis_consistency", "test_redis_consistency.py"),
     "cd019394": ("CLUSTER.json of format 3", "cluster_format3", "test_redis_consistency.py"),
