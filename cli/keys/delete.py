@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -144,7 +145,7 @@ async def _delete_prefix(
     async with connected(target) as connection:
         connection.announce()
         listed = connection.client.session.cluster_id
-        space, found = key_space(connection.client, exact), []
+        space, found, tables = key_space(connection.client, exact), [], []
         with render.Progress("looking", 0) as progress:
             async for key in space.keys(key_bytes(prefix), timeout_s=options["timeout_s"]):
                 found.append(key)
@@ -152,7 +153,8 @@ async def _delete_prefix(
                     progress.at(0, f"{len(found):,} keys")
         others = await other_kinds.of_prefix(connection.client, prefix, exact)
         client = connection.client.with_options(**options)
-        tables = [] if exact else await tables_within(client, key_bytes(prefix))
+        with suppress(DynamoError):  # the plan can do without them
+            tables = [] if exact else await tables_within(client, key_bytes(prefix))
     if not found and redis_databases.is_outside_databases(key_bytes(prefix), exact):
         raise UsageError(redis_databases.NOTHING_DELETED)
     failures: dict[bytes, DynamoError] = {}
