@@ -66,6 +66,7 @@ async def for_whole_rows(read: ReadSpec, key: tuple[str, ...], given: ColumnType
 
     is_json = read.codec in JSON_ROWS
     async with await open_async(read.arguments) as client:
+        await catalog.check_exists(client, read.prefix)
         recorded, prefixes, others = await catalog.recorded(client, read.prefix, key, is_json)
     codec = codec_named("json")._replace(decode=json_row) if is_json else read.codec
     rows = TableBuilder(key, prefixes, is_json, recorded, given, row_converter(codec, key), others)

@@ -11,6 +11,7 @@ import pyarrow as pa
 
 from dynamo_ray.add_ons.rows import catalog
 from dynamo_ray.add_ons.rows.column_types import types_of
+from dynamo_ray.add_ons.rows.row_codecs import recorded_name
 from dynamo_ray.add_ons.rows.writing import key_columns
 from dynamo_ray.admin.scan import warn_of_partial_result
 from dynamo_ray.admin.status import status
@@ -29,6 +30,7 @@ from dynamo_ray.cluster.connecting.arguments import hint_of
 from dynamo_ray.cluster.dataset_reading import (
     BASIC_CODECS,
     ERROR,
+    JSON_ROWS,
     LIST,
     AnyCodec,
     ReadSpec,
@@ -63,7 +65,8 @@ def read_dataset(
     By default, the columns are `key` and `value`, as bytes. If the values are table rows, pass
     `key`, the name of the key column (or several). The columns then have the types that
     `write_dataset` recorded. For rows that `load` or a client wrote, `schema` can give the types.
-    With `key`, this call reads the rows once, to find one schema that holds them all.
+    With `key`, this call reads the rows once, to find one schema that holds them all. It raises
+    BadRequestError if there is no table with that `prefix`.
 
     Identify the cluster by name, or by address and token. Deleted and expired keys are skipped.
     `siblings` says what to do with concurrent values: "error" raises ConflictError, "list" makes
@@ -156,7 +159,10 @@ def write_dataset(
 
     if names:
         run_in_thread(_prepare_prefix(writing))
-    return sum_counts(write_to(dataset, functools.partial(write_tables, writing)))
+    tally = sum_counts(write_to(dataset, functools.partial(write_tables, writing)))
+    if names and not tally.objects:
+        run_in_thread(_record_empty_table(writing))
+    return tally
 
 
 def _resolved(codec: AnyCodec | None) -> AnyCodec | None:
@@ -178,6 +184,14 @@ def _key_names(key: Any) -> tuple[str, ...]:
 async def _prepare_prefix(writing: WriteSpec) -> None:
     async with await open_async(writing.arguments) as client:
         await catalog.prepare(client, writing.prefix)
+
+
+async def _record_empty_table(writing: WriteSpec) -> None:
+    """Record a table that has got no rows, so that it is read as empty and not as missing."""
+    codec = "json" if writing.codec in JSON_ROWS else recorded_name(writing.codec)
+    async with await open_async(writing.arguments) as client:
+        if writing.prefix not in await catalog.formats(client, writing.prefix):
+            await catalog.record(client, writing.prefix, {}, codec)
 
 
 def _options(given: dict[str, Any]) -> WriteOptions:
