@@ -136,11 +136,11 @@ def _number(where: str, row: dict[str, Any], name: str) -> int:
 
 
 def _is_edited(contents: Any, value: bytes) -> bool:
-    from dynamo_ray.resolvers import Sibling
-
-    from ..add_ons.shared import _shown
-
     if not (stored := object_json(value)):
+        from dynamo_ray.resolvers import Sibling
+
+        from ..add_ons.shared import _shown
+
         shown = _shown(Sibling(value, 0))
         if not shown.type_name:
             return False

@@ -7,8 +7,8 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from dynamo_ray.add_ons.keys import COLUMNS_PREFIX
 from dynamo_ray.add_ons.rows.encoding import Decoder
-from dynamo_ray.add_ons.rows.records import tables_within
 from dynamo_ray.client import bulk_write
 from dynamo_ray.client.retries import retried
 from dynamo_ray.core.backoff import Backoff
@@ -93,7 +93,7 @@ async def tables_for(client: AsyncClient, prefix: bytes) -> Tables:
 
 async def _tables(client: AsyncClient, prefix: bytes) -> Tables:
     try:
-        if not await tables_within(client, b""):
+        if not [key async for key in client.exact.keys(COLUMNS_PREFIX, limit=1)]:
             return Tables()
         from dynamo_ray.add_ons.rows import catalog  # loads pyarrow
 

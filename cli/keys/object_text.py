@@ -15,6 +15,8 @@ MAGIC = b"\xc1OBJ"  # as in codecs/objects.py, whose import takes time
 SHOWN_ITEMS = 100  # of a longer list of numbers, a terminal shows only the ends
 MAX_ITEMS = 2**22  # a few bytes can describe an empty array or table with any number of rows
 UNREADABLE: Any = object()
+# Decoding needs libraries that may be missing, and they convert some values only with an error.
+_ERRORS = ValueError, TypeError, ArithmeticError, LookupError, RuntimeError, ImportError
 _JSON = frozenset({type(None), bool, int, str})
 _AS_IT_IS = _JSON | {float, bytes}
 
@@ -24,7 +26,7 @@ def decoded(value: bytes) -> Any:
     if value.startswith(MAGIC):
         from dynamo_ray.codecs import objects
 
-        with suppress(Exception):  # whatever is wrong with a value, its bytes can still be shown
+        with suppress(*_ERRORS):  # its bytes can still be shown
             return _plain(objects.decode(value))
     return UNREADABLE
 

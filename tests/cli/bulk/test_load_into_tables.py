@@ -10,7 +10,8 @@ import pytest
 
 import dynamo_ray
 from dynamo_ray.errors import UnavailableError
-from tests.add_ons.rows.test_row_datasets import DAY, EVERY
+from dynamo_ray.testing import InProcessCluster
+from tests.add_ons.rows.every_type import DAY, EVERY
 
 pytestmark = pytest.mark.extended
 PARTITIONS = 4
@@ -29,7 +30,8 @@ class Table:
         self.dr, self.client = dr, client
 
     def write(self, rows, codec, prefix="t:"):
-        dataset = SimpleNamespace(tasks=[[rows]], write_datasink=None, schema=lambda **_: None)
+        blocks = [rows[at : at + 1] for at in range(len(rows))]
+        dataset = SimpleNamespace(tasks=[blocks], write_datasink=None, schema=lambda **_: None)
         dynamo_ray.write_dataset(dataset, "carts", key="id", prefix=prefix, codec=codec)
         return self.stored()
 
@@ -133,6 +135,13 @@ def test_outage_of_the_records_stops_only_a_load_over_objects(table, monkeypatch
     monkeypatch.setattr("dynamo_ray.add_ons.rows.catalog.formats", unavailable)
     monkeypatch.setattr("dynamo_ray.client.bulk_write.RETRY_FOR_S", 0.2)
     assert table.load(CORRECTED).code == code and (table.stored() == before) == bool(code)
+
+
+def test_records_that_are_out_of_reach_do_not_pass_for_none(dr):
+    with InProcessCluster() as cluster:
+        cluster.split(owners=False)
+        done = dr("load", "-", "--json", "-c", "shop", stdin=b'{"key": "a"}')
+    assert done.json["degraded"] == 1 and "records of tables cannot be read" in done.err
 
 
 def test_dump_of_a_table_with_another_codec_is_refused(table):

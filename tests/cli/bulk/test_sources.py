@@ -510,7 +510,7 @@ def test_unnamed_columns_are_stored_under_the_names_of_pandas(tmp_path: Path) ->
     table = parquet(tmp_path, {"key": ["a"], "__index_level_0__": [7], "": [8]})
     source = open_source(table, None, Columns(), SizeLimits())
     assert list(source) == [Item(b"a", b'{"key": "a", "__index_level_0__": 7, "Unnamed: 2": 8}')]
-    assert set(read(table, "__index_level_0__")[0]) == {b"7"}
+    assert set(read(table, "__index_level_0__", "key")[0]) == {b"7"}
 
 
 def test_csv_spaces_after_commas_are_stripped_on_request_or_if_needed_to_find_a_column(
