@@ -13,6 +13,7 @@ from pathlib import PurePath
 from typing import Any
 
 from dynamo_ray.codecs import arrays, objects, tensors, times
+from dynamo_ray.codecs.objects import unwrapped
 from dynamo_ray.codecs.redefined import has_same_name
 
 
@@ -157,7 +158,7 @@ class Collection(Converter):
     item: Converter
 
     def convert(self, value: Any, storing: bool) -> Any:
-        if type(value) not in self.kinds:
+        if type(value) not in self.kinds and type(value := unwrapped(value)) not in self.kinds:
             raise wrong_type(self.kinds[0].__name__, value)
         if type(self.item) is Leaf and {self.item.kind}.issuperset(map(type, value)):
             return value
@@ -189,7 +190,7 @@ class Dictionary(Converter):
     kind: type = dict
 
     def convert(self, value: Any, storing: bool) -> Any:
-        if type(value) not in objects.DICTS:
+        if type(value) not in objects.DICTS and type(unwrapped(value)) is not dict:
             raise wrong_type("dict", value)
         key, item = self.key.convert_part, self.item.convert_part
         entries = {

@@ -112,6 +112,12 @@ def is_leaf_type(kind: type) -> bool:
     return arrays.is_numpy(kind) or tables.is_table(kind) or tensors.is_tensor(kind)
 
 
+def unwrapped(value: Any) -> Any:
+    """Return a read-only list or dict of ours as a plain one, and any other value as it is."""
+    kind = getattr(type(value), "__stored_as__", None)
+    return value if kind is None else kind(value)
+
+
 def metadata_of(value: Any) -> Any:
     """Return the format versions that PyTorch attaches to a `state_dict()`, or None."""
     return getattr(value, "_metadata", None) if type(value) is OrderedDict else None
@@ -182,7 +188,7 @@ def _to_document(value: Any, buffers: list[memoryview], depth: int) -> Any:
     elif tensors.is_tensor(kind):
         # Its data is no buffer, because a tensor can be a key or a set's item, which are reordered.
         tag, fields = Tag.TENSOR, tensors.to_fields(value)
-    elif (plain := times.from_pandas(value)) is not value:
+    elif (plain := times.from_pandas(unwrapped(value))) is not value:
         return _to_document(plain, buffers, depth)
     else:
         raise WrongTypeError(f"cannot store a value of type {kind.__name__}; {_advice(kind)}")

@@ -71,7 +71,7 @@ class Record(Converter):
         self.required: set[str] = set()
 
     def convert(self, value: Any, storing: bool) -> Any:
-        if type(value) not in objects.DICTS:
+        if type(value) not in objects.DICTS and type(objects.unwrapped(value)) is not dict:
             raise wrong_type("dict", value)
         if missing := self.required - value.keys():
             raise MismatchError(f"lacks the field {min(missing)!r}; set it, or make it optional")

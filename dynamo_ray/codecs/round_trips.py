@@ -111,7 +111,7 @@ def _has_same_rest(value: Any, back: Any) -> bool:
         return is_ordered and objects.metadata_of(value) == objects.metadata_of(back)
     if dataclasses.is_dataclass(value) and _has_own(type(value), "__eq__"):
         # It may compare other attributes. One that fails, as for arrays, tells nothing.
-        with suppress(Exception):
+        with suppress(ValueError, TypeError, RuntimeError):
             return bool(value == back or back != copy(back))
     return True
 
@@ -120,6 +120,7 @@ def _is_same_class(value: Any, back: Any) -> bool:
     return (
         type(value) is type(back)
         or (type(value) in objects.DICTS and isinstance(back, dict))
+        or type(objects.unwrapped(value)) is type(back)
         or redefined.is_same_definition(type(value), type(back))
     )
 

@@ -11,6 +11,7 @@ import pydantic
 import pytest
 
 from dynamo_ray import BadRequestError, codec
+from dynamo_ray.add_ons.crdt.read_only import assignable, read_only
 from dynamo_ray.codecs.typed import for_type
 
 
@@ -237,3 +238,13 @@ def test_state_dict_in_a_model_keeps_its_metadata_or_is_refused():
     assert decode(encode(Saved(kept=state_dict()))).kept._metadata == {"": {"version": 3}}
     with pytest.raises(BadRequestError, match="read back changed"):
         encode(changed(Saved(), copied=state_dict()))
+
+
+def test_read_only_values_of_a_shared_dict_are_stored_as_plain_ones():
+    class Row(TypedDict):
+        n: list[int | str]
+
+    plain = [{"n": [1]}]
+    found = assignable(read_only(codec("msgpack").encode(plain)))
+    for kind in "objects", list[Row], list[dict[str, list[int]]], list[Any] | None:
+        assert codec(kind).encode(found) == codec(kind).encode(plain)

@@ -18,6 +18,7 @@ class ReadOnlyList(list[Any]):
     """A list in a shared dict. Its copies and pickles are plain lists."""
 
     __slots__ = ()
+    __stored_as__ = list  # for the codecs
     append = extend = insert = remove = pop = clear = sort = reverse = _refuse
     __setitem__ = __delitem__ = __iadd__ = __imul__ = _refuse
 
@@ -32,6 +33,7 @@ class ReadOnlyDict(dict[Any, Any]):
     """A dict in a shared dict. Its copies and pickles are plain dicts."""
 
     __slots__ = ()
+    __stored_as__ = dict
     update = setdefault = pop = popitem = clear = _refuse
     __setitem__ = __delitem__ = __ior__ = _refuse
 
