@@ -233,7 +233,7 @@ def test_load_refuses_a_dump_of_linearizable_keys_without_the_exact_option(
     assert dr("get", "visits").code == 3
 
 
-def test_load_as_linearizable_keys_keeps_only_the_first_of_concurrent_values(
+def test_load_as_linearizable_keys_keeps_only_the_latest_of_concurrent_values(
     dr: Command, tmp_path: Path
 ) -> None:
     dr("put", "e-two", "first")
@@ -244,7 +244,7 @@ def test_load_as_linearizable_keys_keeps_only_the_first_of_concurrent_values(
     file.write_text("\n".join(line for line in lines if "e-two" in line or "schema" in line))
     loaded = dr("load", str(file), "--exact")
     assert loaded.code == 1 and "an exact key can hold only one" in loaded.err
-    assert dr("get", "e-two", "--exact").out == b"first"
+    assert dr("get", "e-two", "--exact").out == b"second"
 
 
 def test_where_and_verify_commands_report_whether_a_linearizable_key_has_a_quorum(
