@@ -179,9 +179,9 @@ def _is_whole_pair(value: bytes) -> bool:
 
 
 def _is_lock(item: Item) -> bool:
-    from dynamo_ray.admin.exact import is_marked_lock  # loads pyarrow
+    from dynamo_ray.admin.exact import is_lock  # loads pyarrow
 
-    return is_marked_lock(bytes(item.key), item.value)
+    return is_lock(bytes(item.key), item.value, item.expiry_ms)
 
 
 def _as_row(item: BulkInput) -> tuple[Any, ...]:

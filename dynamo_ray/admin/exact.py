@@ -32,7 +32,6 @@ __all__ = [
     "ExactRow",
     "Values",
     "is_lock",
-    "is_marked_lock",
     "keys_of",
     "liveness_of",
     "pages_of",
@@ -44,27 +43,18 @@ BATCH_KEYS, BATCH_BYTES = 1000, 4 * 1024 * 1024
 
 OPTIONS = BatchOptions(5.0)
 RETRY_FOR_S, PAUSE_S = 15.0, 0.2
-MARKED_HOLDER = re.compile(rb"[^\n]{0,255}:[0-9]+:%b[0-9a-f]{16}" % LOCK_TAG.encode())
-HOLDER = re.compile(rb"[^\s:]{0,255}:([1-9][0-9]{0,6}):(?!20[0-9]{6}$)([0-9a-f]{8}){1,2}")
-"""The value of a lock up to release 0.11: host, process id and random digits, which are no date."""
-MAX_PID = 2**22
+HOLDER = re.compile(rb"[^\n]{0,255}:[0-9]+:%b[0-9a-f]{16}" % LOCK_TAG.encode())
 _DONE = int(Outcome.DONE)
 _new_write = partial(tuple.__new__, ExactWrite)  # skips the constructor's Python code
 
 
 def is_lock(key: bytes, value: bytes | None, left_ms: int) -> bool:
-    """Return whether an exact key is a held lock, or looks like one of an earlier release."""
+    """Return whether an exact key is a held lock, or LangGraph's record of a running process."""
     if value is None or not left_ms:
         return False
-    holder = HOLDER.fullmatch(value)
-    return is_marked_lock(key, value) or (holder is not None and int(holder[1]) <= MAX_PID)
-
-
-def is_marked_lock(key: bytes, value: bytes) -> bool:
-    """Return whether an exact key with a TTL is a lock, or LangGraph's record of a process."""
     kind = kind_of(key)
     is_turn = (kind is KeyKind.TURN or kind is KeyKind.HEARTBEAT) and is_value_of(kind, value)
-    return is_turn or bool(MARKED_HOLDER.fullmatch(value))
+    return is_turn or bool(HOLDER.fullmatch(value))
 
 
 class _Gets(ExactGets):

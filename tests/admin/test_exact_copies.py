@@ -397,7 +397,7 @@ def test_restore_of_many_absent_keys_respects_the_writes_before_and_after_its_li
         raise UnavailableError(2, 1)
 
     write, settings = Values._write, Settings(partitions=1)
-    lock = b"host:12:0123abcd"
+    lock = b"host:12:dynamo-ray-lock-0123abcd0123abcd"
 
     async def scenario() -> None:
         async with Loopback(tmp_path / "old", nodes=3, settings=SMALL) as cluster:

@@ -95,7 +95,9 @@ def test_locks_and_expired_keys_stay_away_and_parts_last_as_long_as_their_root(
 
     async def scenario(site: Site) -> None:
         exact = site.client.exact
-        await exact.put_many({root: b"v", part: b"v", "lock": b"host:1:0123abcd"}, ttl_s=60)
+        await exact.put_many(
+            {root: b"v", part: b"v", "lock": b"host:1:dynamo-ray-lock-0123abcd0123abcd"}, ttl_s=60
+        )
         await exact.put("brief", b"v", ttl_s=2)
         await site.client.put("brief", b"v", ttl_s=2)
         await site.back_up()

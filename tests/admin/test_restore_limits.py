@@ -56,7 +56,9 @@ async def back_up_large_keys(folder: Path) -> Path:
             await client.shared_set("set:").add(letter * 600)
         await client.put(deleted := "fits:deleted".ljust(81), b"v")
         await client.delete(deleted)
-        await client.exact.put("fits:lock".ljust(81), b"host:1:0123abcd", ttl_s=100)
+        await client.exact.put(
+            "fits:lock".ljust(81), b"host:1:dynamo-ray-lock-0123abcd0123abcd", ttl_s=100
+        )
         await site.back_up()
         return site.where
 

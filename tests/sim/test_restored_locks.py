@@ -96,9 +96,10 @@ def test_restored_lifetimes_end_on_time_whatever_the_operators_clock(tmp_path, e
         assert new.get("taken").value == b"mine"
 
 
-@pytest.mark.parametrize("value", [b"user:42:20260131", b"alice:1767225600:9f86d081884c7d65"])
+@pytest.mark.parametrize("value", [b"user:42:20260131", b"ada:1042:9f86d081884c7d65"])
 def test_usual_session_values_are_no_locks(value):
-    assert is_lock(b"k", b"host:42:9f86d081884c7d65", 1) and not is_lock(b"k", value, 1)
+    assert is_lock(b"k", b"host:42:dynamo-ray-lock-9f86d081884c7d65", 1)
+    assert not is_lock(b"k", value, 1)
 
 
 @pytest.mark.extended
