@@ -119,7 +119,7 @@ async def _get_prefix(
 ) -> None:
     prefix, every = reading.prefix or "", reading.every
     options = {"timeout_s": quorum.timeout} | ({} if exact else {"r": reading.r})
-    is_empty, is_degraded, ambiguous = True, False, 0
+    is_empty, is_degraded = True, False
     conflicts: list[bytes] = []
     left_out: list[bytes] = []
     unreadable: dict[bytes, str] = {}
@@ -140,16 +140,11 @@ async def _get_prefix(
                     render.show_json(_exact_as_json(key, found), pretty=False)
                 elif as_json:
                     render.show_json(found_as_json(key, found, siblings), pretty=False)
-                elif _splits_line(key) and not sys.stdout.isatty():
+                elif not is_conflict and not _show(key, values):
                     left_out.append(key)
-                elif not is_conflict:
-                    ambiguous += _show(key, values)
         others = await other_kinds.of_prefix(connection.client, prefix, exact) if is_empty else ""
     if is_degraded:
         render.log(f"degraded: of some keys {DEGRADED}", "yellow")
-    if ambiguous:
-        message = f"note: values with several lines ({ambiguous:,})"
-        render.log(f"{message}; --json keeps them apart", "yellow")
     if unreadable:
         key, problem = next(iter(unreadable.items()))
         render.log(
@@ -165,24 +160,27 @@ async def _get_prefix(
             f"{len(conflicts):,} key(s) have several concurrent values, for example "
             f"{render.preview(conflicts[0])!r}; use --all to print them",
         )
-    list_keys.check_none_left_out(left_out, "a tab, a line break or a NUL")
+    list_keys.check_none_left_out(
+        left_out, "a tab or line break, or with a value of several lines,"
+    )
 
 
-def _splits_line(key: bytes) -> bool:
-    return b"\t" in key or bool(list_keys.BREAKS_LINE.search(key))
-
-
-def _show(key: bytes, values: Sequence[bytes]) -> int:
+def _show(key: bytes, values: Sequence[bytes]) -> bool:
+    """Print a line for each value. Return False instead if a line could pass for another key's."""
     if sys.stdout.isatty():
         name = list_keys.printable(key)
         width = max(MIN_CELLS, shutil.get_terminal_size().columns - len(name) - 2)
         for value in values:
             render.show(f"{name}  {render.value_preview(value, width)}")
-        return 0
+        return True
     values = [object_json(value).encode() or value for value in values]
+    if b"\t" in key or list_keys.BREAKS_LINE.search(key):
+        return False
+    if any(b"\n" in value.removesuffix(b"\n") for value in values):
+        return False
     for value in values:
         sys.stdout.buffer.write(b"%b\t%b\n" % (key, value))
-    return sum(b"\n" in value for value in values)
+    return True
 
 
 def _as_json(shown: shared.Shown) -> dict[str, Any]:

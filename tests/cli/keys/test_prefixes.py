@@ -64,11 +64,11 @@ def test_get_prefix_omits_keys_with_concurrent_values(dr: Command) -> None:
     assert (every.code, every.out) == (0, b"twice:a\t1\ntwice:a\t2\ntwice:b\t3\n")
 
 
-def test_get_prefix_warns_of_newlines_and_tabs(dr: Command) -> None:
-    dr("put", "unclear:1", "two\nlines")
+def test_get_prefix_prints_no_line_that_could_pass_for_another_key(dr: Command) -> None:
+    dr("put", "unclear:1", "two\nsettings\tforged")
     dr("put", "unclear:2", "a\ttab")
     found = dr("get", "--prefix", "unclear:")
-    assert found.code == 0 and "several lines (1); --json" in found.err
+    assert (found.code, found.out) == (9, b"unclear:2\ta\ttab\n") and "--json" in found.err
     for key in "unclear:3\tx", "unclear:3\nx":
         dr("put", key, "v")
     found = dr("get", "--prefix", "unclear:3")
