@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from dynamo_ray.admin.backup_exact import ExactScan
     from dynamo_ray.admin.exact import ExactRow
     from dynamo_ray.core.scan import partition_scan
-    from dynamo_ray.resolvers import Sibling
 
 BATCH_KEYS = 100
 
@@ -365,10 +364,6 @@ def _rows_of(key: bytes, state: bytes, now_ms: int, value_bytes: int) -> list[tu
             contents = json_text(shown.contents)
     live = [one for one in decode(visible_state(state, now_ms)).versions if one.kind == Kind.VALUE]
 
-    def dated(sibling: Sibling) -> Sibling:
-        times_ms = [one.wall_ms for one in live if one.payload == sibling.value]
-        return sibling._replace(wall_ms=max(times_ms, default=sibling.wall_ms))
-
     def expiry_ms(value: bytes) -> int:
         # One row stands for all equal values, or for all states of a shared value.
         is_part = SHARED.matches if SHARED.matches(value) else value.__eq__
@@ -385,7 +380,7 @@ def _rows_of(key: bytes, state: bytes, now_ms: int, value_bytes: int) -> list[tu
             expiry_ms(sibling.value),
             contents,
         )
-        for position, sibling in enumerate(sorted(map(dated, siblings), key=lambda x: x.wall_ms))
+        for position, sibling in enumerate(sorted(siblings, key=lambda x: x.wall_ms))
     ]
 
 

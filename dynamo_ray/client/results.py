@@ -273,7 +273,8 @@ def value_to_update(found: Found, resolver: Resolver | None) -> bytes | None:
 def shown_at(state: bytes, now_ms: int, max_bytes: int | None = None) -> tuple[Sibling, ...]:
     """Return the distinct values in a key's encoded `state` that have not expired at `now_ms`.
 
-    Concurrent states of a CRDT are merged into one value, unless that would exceed `max_bytes`.
+    Equal values have the latest of their dates. Concurrent states of a CRDT are merged into one
+    value, unless that would exceed `max_bytes`.
     """
     if is_simple(state) and never_expires(state):
         wall_ms = int.from_bytes(state[WALL_AT:EXPIRY_AT], "big")
@@ -282,9 +283,9 @@ def shown_at(state: bytes, now_ms: int, max_bytes: int | None = None) -> tuple[S
         if not SHARED.matches(value := state[PAYLOAD_AT:]):
             return (Sibling(value, wall_ms),)
     siblings = Found(visible_state(state, now_ms), b"", degraded=False).siblings
-    return SHARED.compacted(
-        tuple({sibling.value: sibling for sibling in siblings}.values()), max_bytes
-    )
+    distinct = {one.value: one for one in siblings}
+    distinct |= {one.value: one for one in sorted(siblings, key=lambda one: one.wall_ms)}
+    return SHARED.compacted(tuple(distinct.values()), max_bytes)
 
 
 def preview(values: Sequence[Any]) -> str:
