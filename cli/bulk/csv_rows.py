@@ -110,8 +110,6 @@ class RowReader:
         cell = f"{space}(?:{quoted}[^{ends}]*+|{plain})"
         self._closed = re.compile(f"{cell}(?:[{ends}]{cell})*+")
         self._all_quoted = re.compile(f"{quoted}(?:{between}{space}(?:{quoted})?)++[\r\n]*\\Z")
-        # A comma before a space is usually part of a sentence.
-        self._between = re.compile(between if is_spaced or delimiter == "\t" else f"{between}(?! )")
         self.header: list[str] = []
         self.header = next(self, [""])
 
@@ -180,11 +178,16 @@ class RowReader:
         """
         if len(self._row) == 1 or not self.header or self._all_quoted.match(row):
             return False
-        first, *others = filter(str.strip, self._row)
-        lines = [first, *map(str.lstrip, others)]  # text may be indented by tabs
-        whole = [len(self._between.split(line)) == len(self.header) for line in lines]
-        # Cells rarely contain tabs, so there some of the lines are proof enough.
-        return whole.count(True) > 1 and (self.dialect.delimiter == "\t" or all(whole))
+        first, *others = lines = [*filter(str.strip, self._row)]
+        delimiter, gaps = self.dialect.delimiter, len(self.header) - 1
+        if delimiter == "\t":  # cells rarely contain tabs, except to indent text
+            rows = [first, *(line for line in others if "\t" in line.lstrip() or not gaps)]
+            return sum(line.count("\t") == gaps for line in rows) > 1
+        if len(lines) < 3 or not gaps:  # here quoting is the standard, so it takes more proof
+            return False
+        # A comma before a space may be part of a sentence.
+        counts = ((line.count(delimiter), line.count(f"{delimiter} ")) for line in lines)
+        return all(gaps in (every, every - spaced) for every, spaced in counts)
 
     @property
     def where(self) -> str:

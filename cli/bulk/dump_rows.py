@@ -1,6 +1,7 @@
 """Recognises the rows of a dump by their fields, because filters drop or move its header."""
 
 import json
+import math
 from collections.abc import Set
 from contextlib import suppress
 from decimal import Decimal
@@ -11,7 +12,7 @@ from dynamo_ray.add_ons.rows.encoding import Number, RowEncoder
 from dynamo_ray.client.bulk_write import Item
 
 from ..exits import UsageError
-from ..keys.object_text import object_json
+from ..keys.object_text import UNREADABLE, decoded, for_json
 
 KEYS, VALUES = {"key", "key_base64"}, {"value", "value_base64"}
 ORDINARY_FIELDS, EXACT_FIELDS = {"sibling", "siblings", "wall_ms"}, {"version", "expiry_ms"}
@@ -136,7 +137,9 @@ def _number(where: str, row: dict[str, Any], name: str) -> int:
 
 
 def _is_edited(contents: Any, value: bytes) -> bool:
-    if not (stored := object_json(value)):
+    if (found := decoded(value)) is not UNREADABLE:
+        stored = for_json(found)
+    else:
         from dynamo_ray.resolvers import Sibling
 
         from ..add_ons.shared import _shown
@@ -144,13 +147,28 @@ def _is_edited(contents: Any, value: bytes) -> bool:
         shown = _shown(Sibling(value, 0))
         if not shown.type_name:
             return False
-        stored = json.dumps(shown.contents)
-    if contents == stored or contents == json.loads(stored):
+        stored = json.loads(json.dumps(shown.contents))
+    if contents == stored:
         return False
     try:
         text = contents if isinstance(contents, str) else RowEncoder("").json(contents)
-        # jq rounds large integers, and a spreadsheet writes a flag in capitals.
-        seen = json.loads(text.lower() if text.isalpha() else text, parse_int=float)
-    except ValueError:
+        # A spreadsheet writes a flag in capitals.
+        return not _is_close(json.loads(text.lower() if text.isalpha() else text), stored)
+    except ValueError, OverflowError:
         return True
-    return bool(seen != json.loads(stored, parse_int=float))
+
+
+def _is_close(seen: Any, stored: Any) -> bool:
+    """Return whether two JSON values differ by no more than the rounding of a filter."""
+    if seen == stored:
+        return True
+    if type(seen) is type(stored) is dict:
+        return seen.keys() == stored.keys() and all(_is_close(seen[x], stored[x]) for x in seen)
+    if type(seen) is type(stored) is list:
+        return len(seen) == len(stored) and all(map(_is_close, seen, stored, strict=True))
+    if not {type(seen), type(stored)} <= {int, float}:
+        return False
+    if type(stored) is int:  # jq rounds large integers
+        return float(seen) == float(stored)
+    # pandas keeps ten decimal places, or ten digits of a number that it writes with an exponent.
+    return math.isclose(seen, stored, rel_tol=1e-9 if abs(stored) > 1e15 else 1e-14, abs_tol=1e-10)

@@ -281,7 +281,7 @@ class Converter:
                 value = self._encoder.cell(row, columns.value)
                 value = table.value_for(value) if table else value
             elif table:
-                value = table.row_value(row)
+                value = table.row_value(row, is_json=text is not None)
                 self._encoder.notes.clear()
                 key = self._encoder.key(
                     table.converter.with_keys(plain, columns.keys), columns.keys

@@ -70,7 +70,7 @@ class JsonSource(TextSource):
     def __init__(self, text: TextReader, columns: Columns, bounds: SizeLimits) -> None:
         super().__init__(text, columns, bounds)
         self._converter = Converter(columns, bounds, self.notes)
-        self._decoder = Decoder()
+        self._decoder, self._rounding = Decoder(), Decoder(keeps_numbers=False)
         self._has_rows = False
         self._names: set[str] | None = None  # the fields of the previous row
         # Options such as a.b or a,b may be a field's name. The first row that is loaded decides.
@@ -112,11 +112,21 @@ class JsonSource(TextSource):
             yield Refusal(where, f"the line is too long; {self._text.too_long}")
             return
         try:
-            yield from self._row(where, self._decoder.decode(line), line.strip())
+            yield from self._row(where, self._decoded(line), line.strip())
         except ValueError as error:
             yield Refusal(where, f"invalid JSON: {error}")
         except RecursionError:
             yield Refusal(where, TOO_DEEP)
+
+    def _decoded(self, line: str) -> Any:
+        # A dump's `contents` is not stored, and keeping its floats as written would take long.
+        if self._columns.is_dump and '"contents"' in line:
+            row = self._rounding.decode(line)
+            if type(row) is dict and all(
+                type(row[x]) in (str, int, bool) for x in row.keys() - {"contents"}
+            ):
+                return row
+        return self._decoder.decode(line)
 
     def _document(self, number: int, text: str) -> Iterator[BulkInput]:
         limit, line_end = self._text.max_line, self._text.line_end

@@ -9,6 +9,7 @@ from collections.abc import Coroutine, Iterable
 from typing import Any
 
 from dynamo_ray.add_ons.keys import COLUMNS_PREFIX, KeyKind, data_prefixes, kind_of
+from dynamo_ray.add_ons.rows.records import codec_in
 from dynamo_ray.admin.add_ons import set_keys
 from dynamo_ray.admin.backup_parts import parts_named_by
 from dynamo_ray.admin.backup_tables import united_types
@@ -81,11 +82,13 @@ class LiveObjects:
     def _check_replacing(self, key: bytes, live: bytes, dumped: bytes) -> None:
         if (kind := kind_of(key)) is None:
             if (both := united_types(dumped, live)) is None:
+                has_other_codec = len({codec_in(dumped), codec_in(live)} - {""}) > 1
+                what = "codec" if has_other_codec else "type of a column"
+                way = "use --prefix" if has_other_codec else "leave that row of the dump out"
                 raise CommandError(
                     Exit.REFUSED,
-                    f"the column types or the codec in {_quoted(key)} differ from the dump's,"
-                    " so nothing was loaded; delete the table's rows and that exact key first, or"
-                    " leave that row of the dump out",
+                    f"the {what} in {_quoted(key)} differs from the dump's, so nothing was loaded;"
+                    f" delete the table's rows and that exact key first, or {way}",
                 )
             self.types[key] = both
         elif _has_parts(key, live) or _has_parts(key, dumped):

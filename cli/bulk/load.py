@@ -256,7 +256,8 @@ def _source(
     source = open_source(path, form, columns, bounds)
     if len(keys) > 1:  # of a repeated option, users may expect only the last to count
         source.notes[f"the key joins {' and '.join(map(repr, keys))} with a colon"] = 0
-    return WholeDump(source, clock, writing.exact, None if writing.if_absent else stored, objects)
+    replaced = None if writing.if_absent else stored
+    return WholeDump(source, clock, writing.exact, replaced, objects, tables)
 
 
 def _column_name(name: str | None) -> str | None:

@@ -24,7 +24,7 @@ from ..keys.object_text import MAGIC as OBJECT
 from .dump_rows import FIELDS, DumpItem, edit_error
 from .inputs import Source
 from .items import DUMP_SCHEMA, NAMELESS, Columns, Converter, SizeLimits, name_for
-from .object_columns import CONTENTS, ObjectColumns, edited_column
+from .object_columns import CONTENTS, ObjectColumns, cells_of, edited_column
 from .parquet_int128 import narrowed_footer
 from .text_files import READ_ERRORS, InputFile
 
@@ -111,9 +111,10 @@ class ParquetSource(Source):
         columns = replace(columns, partition=partition)
         columns = columns.resolve([*names, *self._index], has_paths=True)
         self._converter.columns = columns
-        self._converter.note_ignored(names)  # the rows have only the columns that are stored
         # In a dump, further columns may show the fields of stored objects.
         self._shown = [x for x in names if columns.is_dump and (x == CONTENTS or x not in FIELDS)]
+        # The rows have only the columns that are stored.
+        self._converter.note_ignored(x for x in names if x not in self._shown)
         self._readers: dict[str, ColumnReader] = {}
         self._names = {x: x if x.strip() else name_for(at, names) for at, x in enumerate(names)}
         self._int96: list[str] = []  # the columns that contain INT96 times
@@ -155,6 +156,7 @@ class ParquetSource(Source):
             yield field, [Leaf(one.physical_type, str(one.logical_type), k) for one, k in found]
 
     def __iter__(self) -> Iterator[BulkInput]:
+        added = {*self._shown}  # the columns that have shown no object's field so far
         try:
             for row, shown in self._rows():
                 self._done += 1
@@ -162,7 +164,10 @@ class ParquetSource(Source):
                 if shown and isinstance(item, DumpItem):
                     if column := edited_column(item.value, shown):
                         raise edit_error(where, column)
+                    if added:
+                        added -= cells_of(item.value).keys() | {CONTENTS}
                 yield item
+            self._converter.note_ignored(sorted(added))
         except CORRUPT as error:
             yield Refusal(f"rows from {self._done + 1} on", f"cannot be read: {error}")
         finally:

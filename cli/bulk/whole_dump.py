@@ -10,6 +10,7 @@ from typing import Any
 
 import msgpack
 
+from dynamo_ray.add_ons.keys import COLUMNS_PREFIX
 from dynamo_ray.client.bulk_write import BulkInput, Item, Omitted, Refusal, read_chunk
 
 from ..exits import CommandError, Exit
@@ -18,6 +19,8 @@ from .dump_rows import KEYS, VALUES, DumpError, DumpItem, ExactKey, Origin, Pair
 from .inputs import Source
 from .items import EXPIRED, ONLY_VALUES
 from .live_objects import LiveObjects
+from .stored_rows import codec_of
+from .tables import Tables
 
 IN_MEMORY_BYTES = 16 * 1024 * 1024
 MIXED = (
@@ -51,7 +54,7 @@ class WholeDump(Source):
     """A source that holds back the items of `source` from its first dumped row to its end.
 
     It does so for rows that may be cut from a dump, too. `stored` reads what those would replace.
-    `objects` checks the dump's exact keys against the cluster's.
+    `objects` checks the dump's exact keys against the cluster's, and `tables` its ordinary ones.
     """
 
     def __init__(
@@ -61,10 +64,12 @@ class WholeDump(Source):
         is_exact: bool = False,
         stored: Callable[[list[bytes]], Iterable[tuple[bytes, bytes]]] | None = None,
         objects: LiveObjects | None = None,
+        tables: Tables | None = None,
     ) -> None:
         super().__init__(source.total)
         self._clock, self._is_exact, self._stored = clock, is_exact, stored
         self._source, self.notes, self._objects = source, source.notes, objects
+        self._tables = tables or Tables()
         self._share = 1.0  # of the items read, those that have been passed on
         self._siblings: dict[bytes, _Siblings] = {}
 
@@ -95,6 +100,9 @@ class WholeDump(Source):
                     if origins >= {Origin.ORDINARY, Origin.EXACT}:
                         raise DumpError(MIXED)
                     self._check_pairs(chunk)
+                    for one in self._exact_items(chunk):
+                        if one.key.startswith(COLUMNS_PREFIX):
+                            self._tables.note_dumped(one.key[len(COLUMNS_PREFIX) :], one.value)
                     if self._objects:
                         self._objects.check(self._exact_items(chunk))
                     rows = list(map(_as_row, chunk))
@@ -105,7 +113,7 @@ class WholeDump(Source):
                 for done, size in enumerate(sizes, 1):
                     self._share = done / len(sizes)
                     rows = msgpack.unpackb(file.read(size), unicode_errors="surrogatepass")
-                    yield from map(_from_row, rows)
+                    yield from self._unmixed([*map(_from_row, rows)])
         except OSError as error:
             raise CommandError(
                 Exit.FAILED,
@@ -117,6 +125,22 @@ class WholeDump(Source):
         for one in chunk:
             if isinstance(one, DumpItem) and (self._is_exact or isinstance(one.key, ExactKey)):
                 yield one
+
+    def _unmixed(self, chunk: list[BulkInput]) -> list[BulkInput]:
+        """Return `chunk` with a refusal for each row that would mix two codecs in a table."""
+        faults = {
+            at: (one, why)
+            for at, one in enumerate(chunk if self._tables else ())
+            if isinstance(one, DumpItem) and not isinstance(one.key, ExactKey)
+            if (why := self._tables.mixture(one.key, one.value))
+        }
+        keys = [*{one.key for one, _ in faults.values()}]
+        # If the key has such a value already, the dump only shows the cluster as it is.
+        live = {(k, codec_of(v)) for k, v in self._stored(keys)} if keys and self._stored else ()
+        for at, (one, why) in faults.items():
+            if (one.key, codec_of(one.value)) not in live:
+                chunk[at] = Refusal(f"the key {one.key.decode(errors='replace')!r}", why)
+        return chunk
 
     def _check_pairs(self, chunk: list[BulkInput]) -> None:
         keys = [one.key for one in chunk if isinstance(one, PairItem) and not one.is_asked_for]

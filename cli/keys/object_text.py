@@ -68,7 +68,8 @@ def for_json(value: Any) -> Any:
     if kind is dict:
         return {name: for_json(one) for name, one in value.items()}
     if kind is list:
-        return [*map(for_json, value)]
+        is_plain = {*map(type, value)} == {float} and math.isfinite(sum(value))  # as in a vector
+        return value if is_plain else [*map(for_json, value)]
     if kind is bytes:
         return {"base64": base64.b64encode(value).decode()}
     return value.isoformat() if isinstance(value, date | time) else str(value)

@@ -40,6 +40,11 @@ class WriteSpec:
     prefix: bytes = b""
     key: tuple[str, ...] = ()  # for whole rows, instead of `columns`
 
+    @property
+    def codec_name(self) -> str:
+        """The name of the codec in the table's record."""
+        return "json" if self.codec in JSON_ROWS else recorded_name(self.codec)
+
 
 def write_tables(writing: WriteSpec, given: Iterable[pa.Table]) -> Tally:
     """Write the rows of Arrow tables to the cluster, and count the written and failed rows."""
@@ -84,7 +89,7 @@ def sum_counts(parts: Iterable[Tally]) -> Tally:
 async def _write_rows(client: AsyncClient, writing: WriteSpec, given: Iterable[pa.Table]) -> Tally:
     key, prefix, is_json = writing.key, writing.prefix, writing.codec in JSON_ROWS
     encode = None if is_json else row_encoder(writing.codec, key)
-    codec = "json" if is_json else recorded_name(writing.codec)
+    codec = writing.codec_name
     recorded: list[ColumnTypes] = []
 
     async def parts() -> AsyncIterator[Iterable[Item | Failure]]:

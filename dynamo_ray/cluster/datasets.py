@@ -11,7 +11,6 @@ import pyarrow as pa
 
 from dynamo_ray.add_ons.rows import catalog
 from dynamo_ray.add_ons.rows.column_types import types_of
-from dynamo_ray.add_ons.rows.row_codecs import recorded_name
 from dynamo_ray.add_ons.rows.writing import key_columns
 from dynamo_ray.admin.scan import warn_of_partial_result
 from dynamo_ray.admin.status import status
@@ -30,7 +29,6 @@ from dynamo_ray.cluster.connecting.arguments import hint_of
 from dynamo_ray.cluster.dataset_reading import (
     BASIC_CODECS,
     ERROR,
-    JSON_ROWS,
     LIST,
     AnyCodec,
     ReadSpec,
@@ -183,15 +181,14 @@ def _key_names(key: Any) -> tuple[str, ...]:
 
 async def _prepare_prefix(writing: WriteSpec) -> None:
     async with await open_async(writing.arguments) as client:
-        await catalog.prepare(client, writing.prefix)
+        await catalog.prepare(client, writing.prefix, writing.codec_name)
 
 
 async def _record_empty_table(writing: WriteSpec) -> None:
     """Record a table that has got no rows, so that it is read as empty and not as missing."""
-    codec = "json" if writing.codec in JSON_ROWS else recorded_name(writing.codec)
     async with await open_async(writing.arguments) as client:
         if writing.prefix not in await catalog.formats(client, writing.prefix):
-            await catalog.record(client, writing.prefix, {}, codec)
+            await catalog.record(client, writing.prefix, {}, writing.codec_name)
 
 
 def _options(given: dict[str, Any]) -> WriteOptions:

@@ -110,28 +110,31 @@ def _floats(arrow: pa.DataType, values: list[Any], is_json: bool) -> pa.Array:
     return narrow
 
 
+def time_count(kind: ColumnType, value: Any, is_json: bool) -> int:
+    """Return a time or duration in the unit of its type. Raises if that would change it."""
+    name, unit = kind[:2]
+    rest_ns = 0
+    if is_json and type(value) is str:
+        value, rest_ns = times.parsed(value, TIMES[name])
+    elif isinstance(value, np.datetime64 | np.timedelta64):
+        coarse = value.astype(f"{value.dtype.kind}8[us]")
+        value, rest_ns = coarse.item(), int((value - coarse) / np.timedelta64(1, "ns"))
+    if not isinstance(value, TIMES[name]):
+        raise TypeError("a value has another type")
+    if (getattr(value, "tzinfo", None) is not None) != any(kind[2:]):
+        raise ValueError("a time zone would be dropped or assumed")
+    units, rest = divmod(times.nanoseconds(value) + rest_ns, times.NANOSECONDS[unit])
+    if rest:
+        raise ValueError("a time would be rounded")
+    return units
+
+
 def _times(kind: ColumnType, values: list[Any], is_json: bool) -> pa.Array:
     name, unit = kind[:2]
-
-    def count(value: Any) -> int:
-        rest_ns = 0
-        if is_json and type(value) is str:
-            value, rest_ns = times.parsed(value, TIMES[name])
-        elif isinstance(value, np.datetime64 | np.timedelta64):
-            coarse = value.astype(f"{value.dtype.kind}8[us]")
-            value, rest_ns = coarse.item(), int((value - coarse) / np.timedelta64(1, "ns"))
-        if not isinstance(value, TIMES[name]):
-            raise TypeError("a value has another type")
-        if (getattr(value, "tzinfo", None) is not None) != any(kind[2:]):
-            raise ValueError("a time zone would be dropped or assumed")
-        units, rest = divmod(times.nanoseconds(value) + rest_ns, times.NANOSECONDS[unit])
-        if rest:
-            raise ValueError("a time would be rounded")
-        return units
-
     clock = pa.time32 if unit in ("s", "ms") else pa.time64
     arrow = {"timestamp": pa.timestamp, "duration": pa.duration, "time": clock}[name](*kind[1:])
-    return pa.array([None if one is None else count(one) for one in values], arrow)
+    counts = [None if one is None else time_count(kind, one, is_json) for one in values]
+    return pa.array(counts, arrow)
 
 
 def _structs(fields: dict[str, ColumnType], values: list[Any], is_json: bool) -> pa.Array:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from dynamo_ray.add_ons.keys import COLUMNS_PREFIX
 from dynamo_ray.add_ons.rows.column_types import ColumnTypes, merged
-from dynamo_ray.add_ons.rows.records import forget_if_empty, has_rows, tables_within
+from dynamo_ray.add_ons.rows.records import codec_in, forget_if_empty, has_rows, tables_within
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.bulk_write import RETRY_FIRST_S, RETRY_FOR_S
 from dynamo_ray.client.retries import retried
@@ -28,6 +28,7 @@ class Format(NamedTuple):
 
     columns: ColumnTypes
     codec: str
+    is_guessed: bool = False  # whether the record lacks the codec
 
 
 async def record(client: AsyncClient, prefix: bytes, new: ColumnTypes, codec: str) -> None:
@@ -41,36 +42,54 @@ async def record(client: AsyncClient, prefix: bytes, new: ColumnTypes, codec: st
     await _retried(lambda: client.exact.update(key, change))
 
 
-async def prepare(client: AsyncClient, prefix: bytes) -> None:
+async def prepare(client: AsyncClient, prefix: bytes, codec: str) -> None:
     """Forget the empty tables within `prefix`, and check that a table can be written there.
 
-    Raises BadRequestError if a new table would take over the keys of an enclosing one.
+    Raises BadRequestError if a new table would take over the keys of an enclosing one, or if the
+    table has rows of another codec.
     """
 
     async def check() -> None:
         for table in await _within(client, prefix):
             await forget_if_empty(client, table)
-        is_new = not (await client.exact.get(COLUMNS_PREFIX + prefix)).found
-        if is_new and (outer := await _enclosing(client, prefix)):
-            inner = await nested(client, prefix)
-            async for key in client.keys(prefix):
-                if key != prefix and not key.startswith(inner):
-                    raise BadRequestError(
-                        f"the prefix {prefix!r} covers rows of the table with the prefix"
-                        f" {max(outer)!r}, such as {key[:100]!r}; {OVERLAP_ADVICE}"
-                    )
+        found = await client.exact.get(COLUMNS_PREFIX + prefix)
+        if not found.found:
+            if (outer := await _enclosing(client, prefix)) and (key := await _row(client, prefix)):
+                raise BadRequestError(
+                    f"the prefix {prefix!r} covers rows of the table with the prefix"
+                    f" {max(outer)!r}, such as {key[:100]!r}; {OVERLAP_ADVICE}"
+                )
+        elif (old := codec_in(found.value)) not in ("", codec) and await _row(client, prefix):
+            name = "a class or your own codec" if old == "custom" else f'codec="{old}"'
+            drop = f"drop the table with delete_prefix({_quoted(prefix)})"
+            if not prefix or await nested(client, prefix):  # that would delete other keys, too
+                drop = f"delete its rows and the exact key {_quoted(COLUMNS_PREFIX + prefix)}"
+            raise BadRequestError(
+                f"the table {_quoted(prefix)} has rows that were written with {name}, and no codec"
+                f" could read a mixture; keep that codec, use another prefix, or first {drop}"
+            )
 
     await _retried(check)
+
+
+async def _row(client: AsyncClient, prefix: bytes) -> bytes | None:
+    """Return a key within `prefix` that belongs to no nested table, if there is one."""
+    inner = await nested(client, prefix)
+    async for key in client.keys(prefix):
+        if key != prefix and not key.startswith(inner):
+            return key
+    return None
 
 
 async def check_exists(client: AsyncClient, prefix: bytes) -> None:
     """Raise BadRequestError, which names the recorded tables, if `prefix` selects no table.
 
-    A recorded table exists even without rows. One that `load` or `put` wrote has only its keys.
+    A recorded table exists even without rows. A part of one, or a table that `load` or `put` wrote,
+    has only its keys.
     """
 
     async def check() -> None:
-        if await _within(client, prefix) or await _enclosing(client, prefix):
+        if await _within(client, prefix):
             return
         keys = client.keys(prefix, limit=1, partial=True)  # the read itself reports an outage
         if [key async for key in keys] or keys.degraded:
@@ -136,10 +155,10 @@ async def formats(client: AsyncClient, prefix: bytes) -> dict[bytes, Format]:
         try:
             columns = _decoded(COLUMNS_PREFIX + name, one)
         except WrongTypeError:
-            found[name] = Format({}, "")
+            found[name] = Format({}, "", is_guessed=True)
         else:
-            codec = json.loads(one or b"{}").get("codec") or await _guessed_codec(client, name)
-            found[name] = Format(columns, codec)
+            codec = codec_in(one)
+            found[name] = Format(columns, codec or await _guessed_codec(client, name), not codec)
     return found
 
 

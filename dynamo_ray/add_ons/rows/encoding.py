@@ -71,10 +71,10 @@ class Unreadable:
 class Decoder(json.JSONDecoder):
     """A JSON decoder that keeps numbers as written, and flags duplicate fields and NaN/Infinity."""
 
-    def __init__(self) -> None:
+    def __init__(self, keeps_numbers: bool = True) -> None:
         super().__init__(
             object_pairs_hook=self._object,
-            parse_float=self._number,
+            parse_float=self._number if keeps_numbers else None,
             parse_constant=self._constant,
         )
         self.repeated: Unreadable | None = None

@@ -3,6 +3,7 @@
 The clients import this module for `delete_prefix`, so it imports neither them nor pyarrow.
 """
 
+import json
 from contextlib import suppress
 from typing import Any
 
@@ -10,6 +11,13 @@ from dynamo_ray.add_ons.keys import COLUMNS_PREFIX
 from dynamo_ray.errors import ConditionFailedError
 
 Client = Any  # an AsyncClient without a codec
+
+
+def codec_in(record: bytes | None) -> str:
+    """Return the codec that a table's record names, or "" if it is damaged or names none."""
+    with suppress(ValueError, LookupError, TypeError, RecursionError):
+        return str(json.loads(record or b"")["codec"])
+    return ""
 
 
 async def tables_within(client: Client, prefix: bytes) -> list[bytes]:

@@ -158,6 +158,7 @@ def test_nan_and_infinity_are_refused_only_in_json(store: Store, kind: Any) -> N
     with pytest.raises(BatchError, match=r'2 of 4 .*codec="objects"'):
         store.write(table)
     assert store.stored().keys() == {"2", "3"}
+    store.client.delete_prefix(store.prefix)
     store.write(table, codec="objects")
     assert repr(store.read(codec="objects")["x"].to_pylist()) == "[nan, -inf, None, -0.0]"
 
@@ -200,6 +201,7 @@ def test_column_with_conflicting_types_across_blocks_needs_the_objects_codec(
     with pytest.raises(BatchError, match=r"1 of 2 keys failed.*the column 'x' has type"):
         store.write(*blocks)
     assert_same(store.read(), blocks[0])
+    store.client.delete_prefix(store.prefix)
     store.write(*blocks, codec="objects")
     for found, block in zip(store.read(codec="objects")["x"].to_pylist(), blocks, strict=True):
         assert np.array_equal(found, block["x"][0].as_py())
@@ -498,5 +500,20 @@ def test_empty_table_or_selection_is_no_missing_table(store: Store) -> None:
     store.write(prefix=f"{store.prefix}empty:")
     store.write({"id": [1]}, prefix=f"{store.prefix}full:")
     store.put({"put:1": b"{}"})
-    assert blocks("empty:") == blocks("full:2") == []
-    assert len(blocks("put:")) == len(blocks("put:1")) == 1
+    assert blocks("empty:") == []
+    assert len(blocks("put:")) == len(blocks("put:1")) == len(blocks("full:1")) == 1
+    with pytest.raises(BadRequestError, match="no table"):
+        blocks("full:v9:")
+
+
+def test_table_keeps_its_codec_while_it_has_rows(store: Store) -> None:
+    store.write({"id": [1, 2]}, codec="objects")
+    with pytest.raises(BadRequestError, match=r'codec="objects".*delete_prefix'):
+        store.write({"id": [1]})
+    assert store.read(codec="objects").to_pydict() == {"id": [1, 2]}
+    store.write({"id": [1]}, prefix=f"{store.prefix}inner:")
+    with pytest.raises(BadRequestError, match="delete its rows and the exact key"):
+        store.write({"id": [1]})
+    store.client.delete_many([f"{store.prefix}1", f"{store.prefix}2"])
+    store.write({"id": [3]})
+    assert store.read().to_pydict() == {"id": [3]}

@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import dataclass
+from itertools import product
 from types import SimpleNamespace
 
 import pyarrow as pa
@@ -9,6 +10,9 @@ import pyarrow.parquet as pq
 import pytest
 
 import dynamo_ray
+from dynamo_ray.add_ons.rows.catalog import Format
+from dynamo_ray.add_ons.rows.column_types import described
+from dynamo_ray.add_ons.rows.loading import RowConverter
 from dynamo_ray.errors import UnavailableError
 from dynamo_ray.testing import InProcessCluster
 from tests.add_ons.rows.every_type import DAY, EVERY
@@ -146,5 +150,100 @@ def test_records_that_are_out_of_reach_do_not_pass_for_none(dr):
 
 def test_dump_of_a_table_with_another_codec_is_refused(table):
     table.write(ROWS, "json")
-    dump, before = table.dr("dump", "-").out, table.write(ROWS, "objects")
-    assert table.dr("load", "-", stdin=dump).code == 8 and table.stored() == before
+    dump = table.dr("dump", "-").out
+    table.client.delete_prefix("t:")
+    before, done = table.write(ROWS, "objects"), table.dr("load", "-", stdin=dump)
+    assert done.code == 8 and table.stored() == before and "leave that row" not in done.err
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "prefix"),
+    [
+        ("json", "objects", "t:"),
+        ("json", "objects", ""),
+        ("json", Spend, "t:"),
+        ("objects", "json", "t:"),
+        ("cloudpickle", "json", "t:"),
+        ("msgpack", "objects", "t:"),
+    ],
+)
+def test_dumped_rows_of_another_codec_are_listed(table, old, new, prefix):
+    table.write(pa.table({"id": [1, 2], "spend": [0.5, 1]}), old, prefix)
+    dump = table.dr("dump", "-", "--no-exact").out
+    table.client.delete_many(table.stored())
+    before = table.write(pa.table({"id": [1], "spend": [0.5]}), new, prefix)
+    done = table.dr("load", "-", stdin=dump)
+    assert done.code == 1 and "not loaded: 2" in done.err and table.stored() == before
+
+
+@pytest.mark.parametrize("prefix", ["t:", ""])
+def test_dump_of_a_cluster_loads_whole_whatever_a_table_encloses(table, prefix):
+    table.write(ROWS, "json", "t:inner:")
+    table.write(ROWS, "objects", prefix)
+    others = {b"t:note": b"text", b"t:meta": b'{"by": "me"}', b"t:blob": b"\x81\xff"}
+    table.client.put_many(others | {b"t:2": b'{"id": 2, "spend": 1}'})
+    before = table.stored()
+    whole, rows = table.dr("dump", "-").out, table.dr("dump", "-", "--no-exact").out
+    for dump, lost in (rows, others), (whole, before), (whole, [b"t:inner:1"]):
+        table.client.delete_many(lost)
+        if len(lost) == 1:  # the dump brings the nested table's record, but not the outer one's
+            table.client.delete_prefix("t:inner:")
+            lines = dump.splitlines(keepends=True)
+            dump = b"".join(one for one in lines if f'columns:{prefix}"'.encode() not in one)
+        assert table.dr("load", "-", stdin=dump).code == 0 and table.stored() == before
+
+
+@pytest.mark.parametrize("codec", ["json", "objects"])
+def test_bytes_and_text_are_converted_only_if_that_is_certain(table, tmp_path, codec):
+    rows = {"id": [1], "name": ["Ada"], "names": [["Ada"]], "h": [b"\xff"], "hs": [[b"a"]]}
+    before, file = table.write(pa.table(rows), codec), tmp_path / "rows.parquet"
+    for code, cells in [
+        (0, {"name": [b"Ada"], "names": [[b"Ada"]]}),
+        (1, {"name": [b"\xff"]}),
+        (1, {"h": ["deadbeef"]}),
+        (1, {"hs": [["deadbeef"]]}),
+    ]:
+        pq.write_table(pa.table(rows | cells), file)
+        assert table.dr("load", str(file), "--key", "id", "--prefix", "t:").code == code
+        assert table.stored() == before
+    assert "h_base64" in table.load("id,h\n1,deadbeef\n").err and table.stored() == before
+    text = 'id,name,names,h_base64,hs\n1,Ada,["Ada"],/w==,[{"base64": "YQ=="}]\n'
+    assert table.load(text).code == 0 and table.stored() == before
+    row = b'{"id": 1, "name": "Ada", "names": ["Ada"], "h": "/w==", "hs": ["YQ=="]}'
+    done = table.dr("load", "-", "--key", "id", "--prefix", "t:", stdin=row)
+    assert done.code == (codec != "json") and table.stored() == before
+
+
+def test_bytes_in_a_new_column_stay_bytes():
+    value = RowConverter(Format({}, "objects")).value({"x": [b"a"]}, False)
+    assert dynamo_ray.codec("objects").decode(value) == {"x": [b"a"]}
+
+
+def test_numbers_and_flags_may_be_spelled_as_arrow_reads_them():
+    kinds = {"x": ["double"], "y": ["double"], "n": ["int64"], "ok": ["bool"]}
+    converter = RowConverter(Format(kinds, "json"))
+    value = converter.value({"x": "-.5", "y": "5.", "n": "+1", "ok": "1"}, False)
+    assert value == b'{"x": -0.5, "y": 5.0, "n": 1, "ok": true}'
+    for row in {"ok": "2"}, {"x": "."}, {"n": ".5"}:
+        with pytest.raises(ValueError, match="does not fit"):
+            converter.value(row, False)
+
+
+@pytest.mark.parametrize("codec", ["json", "objects"])
+def test_shortcuts_give_the_same_bytes_as_arrow(monkeypatch, codec):
+    def values():
+        for kind, cell in product(kinds, cells):
+            try:
+                yield RowConverter(Format({"x": kind}, codec)).value({"x": cell}, False)
+            except ValueError:
+                yield None
+
+    kinds = [["float"], ["date32"], ["list", ["float"]], ["large_list", ["int8"]]]
+    zones = None, "UTC", "Europe/Berlin", "+05:30"
+    kinds += [described(pa.timestamp(*one)) for one in product(["s", "us", "ns"], zones)]
+    cells = [0.1, -0.0, 0.10000000149011612, 0.123456789, 7.038531e-26, 1e-45, 1e60, 2**24 + 1]
+    cells += [[0.1, None], [1, 2], [300], [], "0001-01-01", "2026-03-04", "9999-12-31T23:00:00Z"]
+    cells += ["2026-10-25 01:30:00" + end for end in ("", "Z", ".5", ".5+02:00", ".000000001")]
+    quick = [*values()]
+    monkeypatch.setattr("dynamo_ray.add_ons.rows.loading._quickly", lambda *_: NotImplemented)
+    assert quick == [*values()]

@@ -99,6 +99,32 @@ def test_edit_of_what_a_dump_only_shows_stops_the_load(tmp_path, form):
         loaded(file, None)
 
 
+def test_floats_that_pandas_has_rounded_are_no_edit(tmp_path):
+    pandas = pytest.importorskip("pandas")
+    row = {"x": [1 / 3, 1e-7 / 3, 1e-30, 1e20 / 3, 1e6 / 3], "at": 1_800_000_000.5, "n": 10**15}
+    file = dumped(tmp_path, "ndjson", [value := encode(row)])
+    pandas.read_json(file, lines=True).iloc[1:].to_json(file, orient="records", lines=True)
+    assert [*loaded(file, None).values.values()] == [value]
+    text = file.read_text()
+    for old, new in ("00.5", "00.6"), (str(10**15), str(10**15 + 1)):
+        file.write_text(text.replace(old, new))
+        with pytest.raises(DumpError, match="edit would be lost"):
+            loaded(file, None)
+
+
+def test_number_as_the_value_of_a_dump_keeps_its_digits(tmp_path):
+    row = '{"key": "%s", "value": 1.50, "sibling": 0, "siblings": 1, "contents": null}\n'
+    (file := tmp_path / "dump.ndjson").write_text(row % "a" + row % "b")
+    assert loaded(file, None).values == {"a": b"1.50", "b": b"1.50"}
+
+
+def test_only_added_columns_of_a_parquet_dump_get_notes(tmp_path):
+    file = dumped(tmp_path, "parquet", [b"text", encode({"db": 1, "expires": None})])
+    assert not loaded(file, None).notes
+    pq.write_table(pq.read_table(file).append_column("ttl", [[1, 2]]), file)
+    assert "'ttl'" in (notes := loaded(file, None).notes) and "'db'" not in notes
+
+
 @pytest.mark.extended
 def test_dump_shows_objects_of_both_kinds_of_keys(dr, carts, tmp_path):
     with dynamo_ray.connect("carts", codec="objects", timeout_s=30) as client:

@@ -39,10 +39,37 @@ def test_rows_between_two_quotes_are_listed(tmp_path, delimiter, end, last):
 
 
 @pytest.mark.parametrize(
+    "text",
+    [
+        b'a\tkey\tb\nx\t1\t"best\n\t2\ty\n\t3\t12"\nx\t4\ty\n',
+        b'key,text\n1,"best\n2, foo\n3,12"\n4,x',
+    ],
+)
+def test_empty_cell_or_space_hides_no_rows_between_quotes(tmp_path, text):
+    found = loaded(written(tmp_path, {"rows.csv": text}) / "rows.csv")
+    assert found.values.keys() == {"4"} and [*found.refused] == ["lines 2 to 4"]
+
+
+@pytest.mark.parametrize(
+    ("text", "key"),
+    [
+        (b'key,a,b\n1,"Flat 1,Main St\nBlock 2,East",Rome\n', "1"),
+        (b'key\n"a\nb\nc"\n', "a\nb\nc"),
+    ],
+)
+def test_valid_csv_of_other_widths_is_stored(tmp_path, text, key):
+    assert loaded(written(tmp_path, {"rows.csv": text}) / "rows.csv").rows.keys() == {key}
+
+
+@pytest.mark.parametrize(
     ("delimiter", "cell", "quoting"),
     [
         (",", "1 Main St\nSpringfield, IL", csv.QUOTE_MINIMAL),
         (",", "x,y\n1,2", csv.QUOTE_MINIMAL),
+        (",", "Total:\n1,200 EUR", csv.QUOTE_MINIMAL),
+        (",", "x = 1\nf(a,b)", csv.QUOTE_NONNUMERIC),
+        (",", "x = 1\nf(a,b)\ng(a,b)\nend", csv.QUOTE_MINIMAL),
+        (";", "int a\nint b;", csv.QUOTE_MINIMAL),
         ("\t", "two\nlines", csv.QUOTE_MINIMAL),
         ("\t", "def f():\n\treturn 1", csv.QUOTE_MINIMAL),
         ("\t", "x\n2\ty", csv.QUOTE_ALL),
