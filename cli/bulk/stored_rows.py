@@ -5,6 +5,7 @@ import pickletools
 import re
 from collections.abc import Set
 from contextlib import suppress
+from typing import Any
 
 import msgpack
 
@@ -30,7 +31,7 @@ def columns_of(value: bytes, known: Set[str]) -> Set[str]:
         if (codec := codec_of(value)) == "cloudpickle":
             texts = {text for _, text, _ in pickletools.genops(value) if type(text) is str}
             return known if known <= texts else set()
-        decode = {"objects": decoded, "json": json.loads}.get(codec, msgpack.unpackb)
+        decode: Any = {"objects": decoded, "json": json.loads}.get(codec, msgpack.unpackb)
         if isinstance(row := decode(value), dict):
             return row.keys()
     return set()

@@ -149,7 +149,7 @@ def _quickly(kind: ColumnType, cell: Any, as_json: bool) -> Any:
         if abs(ns) < 2**63 and not ns % 1000 and (zone or not kind[2]):
             if as_json:
                 return times.timestamp_text(ns, zone)
-            moment = times.parsed(cell, datetime)[0]
+            moment: Any = times.parsed(cell, datetime)[0]
             return moment.astimezone(zone) if zone else moment
     return NotImplemented
 
