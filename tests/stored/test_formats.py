@@ -69,7 +69,7 @@ FORMATS = {
     "532e5e6c": ("the mark of bytecode", "pickles/marked.json.xz", "test_bytecode.py"),
     "51482030": ("the revision in a manifest", "revision", "test_revision.py"),
     "53aa9e1a": ("dumps of both kinds of keys", "both_kinds", "../cli/bulk/test_both_kinds.py"),
-    "c0764262": (
+    "6ba29b6f": (
         "objects in dumps, a table's codec",
         "object_dumps",
         "../cli/bulk/test_object_dumps.py",
@@ -82,6 +82,8 @@ FORMATS = {
         "shared_clock/erased.bin",
         "test_shared_clock.py",
     ),
+    "be436481": ("the metadata of a state_dict", "objects/state_dict", "test_objects.py"),
+    "e8d23935": ("a shared dict's default", "shared_clock/default.bin", "test_shared_clock.py"),
 }
 # Runs each file's tests until they have opened its samples, and prints the samples that are left.
 RECORDER = """

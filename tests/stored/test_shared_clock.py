@@ -42,3 +42,10 @@ def test_stored_sibling_from_which_a_node_has_erased_an_item_keeps_the_others() 
         True,
         False,
     ]
+
+
+def test_stored_default_of_a_shared_dict_has_a_negated_time() -> None:
+    found = Found((Path(__file__).parent / "shared_clock" / "default.bin").read_bytes(), b"", False)
+    assert shared_contents(found.value) == {"visits": [1]}
+    ((_, wall_ms, _),) = encoding.decode(found.value).entries()
+    assert wall_ms < 0
