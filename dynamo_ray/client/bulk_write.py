@@ -207,6 +207,12 @@ class _StuckError(Exception):
 
 
 class _BulkWrite:
+    """One run of `write_all`: the batch that is being filled, and the requests in flight.
+
+    A key is in one request at a time, so that its last item wins. `_resume_at` is the position in
+    the input from which a failed run must be repeated.
+    """
+
     def __init__(
         self, client: AsyncClient, options: WriteOptions, on_progress: Callable[[Tally], None]
     ) -> None:
