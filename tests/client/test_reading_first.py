@@ -242,3 +242,16 @@ def test_strict_batch_fails_only_the_keys_whose_owners_hang(tmp_path):
             assert raised.value.failures.keys() == lost != set(keys)
 
     run(scenario())
+
+
+def test_large_batch_with_a_short_timeout_writes_the_keys_that_avoid_a_hung_node(tmp_path):
+    async def scenario():
+        async with Loopback(tmp_path, 6, 1) as cluster:
+            client, keys = await cluster.connect(), [b"%d" % number for number in range(100)]
+            await client.put_many(dict.fromkeys(keys, b"old"))
+            cluster.hang(hung := cluster.owners_of(keys[0])[0])
+            with pytest.raises(BatchError) as raised:
+                await client.put_many(dict.fromkeys(keys, b"new"), timeout_s=0.25)
+            assert all(hung in cluster.owners_of(key) for key in raised.value.failures)
+
+    run(scenario())

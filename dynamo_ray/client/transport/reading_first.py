@@ -36,10 +36,10 @@ def after_reads(puts: Columns, reads: list[Read]) -> Columns:
 def for_reads(options: BatchOptions, keys: int) -> BatchOptions:
     """Return the options for the reads of a batch.
 
-    Strict ones get half of a chosen timeout. They wait for hung owners until it ends, and the other
+    They get half of a chosen timeout. Some may wait for hung owners until it ends, and the other
     keys must still be written.
     """
-    if keys > 1 and options.request.strict and type(options.timeout_s) is not DefaultTimeout:
+    if keys > 1 and type(options.timeout_s) is not DefaultTimeout:
         return options._replace(timeout_s=options.timeout_s / 2)
     return options
 
