@@ -19,6 +19,7 @@ from dynamo_ray.core.coordination.get import Get, merge_columns
 from dynamo_ray.core.coordination.routing import Route
 from dynamo_ray.core.messages.effects import Done, GetOutcome, OperationEffect
 from dynamo_ray.core.messages.messages import Code, Fetch, Fetched
+from dynamo_ray.core.messages.unions import DataRequest
 from dynamo_ray.core.versions.tickets import has_seen_all, tickets_from
 
 
@@ -31,7 +32,7 @@ class ClockRead(Get):
         self.minter = minter
         self._is_minter_late = self._is_asked_again = False
         self._is_ticket_last = self._has_replaced_owners = False
-        self._tickets: dict[bytes, bytes] = {}  # each node's first
+        self._tickets: dict[bytes, bytes] = {}  # of the first key, by node
 
     def on_fetched(self, node: bytes, fetched: Fetched) -> list[OperationEffect]:
         if self._is_asked_again and node not in self._pending:
@@ -44,6 +45,13 @@ class ClockRead(Get):
         if fetched.ticket and node not in self._answers:
             self._tickets[node] = fetched.ticket
         return super().on_fetched(node, fetched)
+
+    def on_refused(
+        self, node: bytes, code: int, request: DataRequest | None = None, text: str = ""
+    ) -> list[OperationEffect]:
+        if node in self._answers:  # its first answer stands
+            return self.on_failure(node)
+        return super().on_refused(node, code, request, text)
 
     def on_late(self, node: bytes) -> list[OperationEffect]:
         self._is_minter_late |= node == self.minter
@@ -86,14 +94,14 @@ class ClockRead(Get):
         return len([*islice(healthy, self._r)]) < self._r
 
     def _finish(self, in_time: bool = True) -> list[OperationEffect]:
-        has_all = self._answers.keys() >= set(self._route.owners)  # doubted or not, none has more
-        degraded, failure = len(self._counted) < self._r and not has_all, self._failure(in_time)
+        is_short, failure = len(self._counted) < self._r, self._failure(in_time)
+        degraded = is_short and not self._answers.keys() >= set(self._route.owners)
         self._pending.clear()
         if degraded and (self._strict or failure[0] == Code.OVERLOADED or self._is_cut_off()):
             return self._give_up(*failure)
         self.answered = self.closed = True
         owners, count = self._route.owners, len(self._fetch.keys)
-        nodes = [one for one in (*owners, *self._answers) if degraded or one in owners]
+        nodes = [one for one in (*owners, *self._answers) if is_short or one in owners]
         nodes = sorted(self._answers.keys() & nodes, key=[self.minter, *nodes].index)
         joined = merge_columns([self._answers[node] for node in nodes] or [[None] * count])
         clocks, tickets = list(joined), list[bytes | None]([None] * count)

@@ -1,8 +1,8 @@
 """Orders puts without a context that race, so that they leave one value (rule overwrites).
 
 Such a put first reads its key's clock, and then is an ordinary put with that context. Two that read
-at the same time have not seen each other, and would become siblings. So the node whose answer is
-the context also gives the put a *ticket*, which becomes the put id of its version:
+at the same time have not seen each other, and would become siblings. So one node that answers
+also gives the put a *ticket*, which becomes the put id of its version:
 
     issuer (10 bytes, a hash of the node's incarnation) · number (6 bytes, which only grows)
 

@@ -108,6 +108,8 @@ def test_minter_is_asked_again_if_it_may_have_minted_since_its_answer():
         lambda read: read.on_late(A),
         lambda read: read.on_suspected(A),
         lambda read: read.on_failure(A),
+        lambda read: read.on_refused(A, Code.OVERLOADED),
+        lambda read: read.on_refused(A, Code.TOO_LONG),
         lambda read: read.on_deadline(),
     ],
 )
@@ -207,6 +209,13 @@ def test_read_that_no_node_answers_lets_the_put_go_on_without_a_context():
     read = started()
     effects = [read.on_failure(node) for node in (A, B, C, D, E)]
     assert effects[-1] == done(None, None, degraded=True)
+
+
+def test_read_of_doubting_owners_includes_what_a_stand_in_holds():
+    read = started()
+    answer(read, A, None, complete=False), answer(read, B, None, complete=False)
+    answer(read, D, OLD, complete=False), answer(read, E, None, complete=False)
+    assert answer(read, C, None) == done(OLD, D)
 
 
 def test_read_fails_if_too_few_nodes_are_left_for_the_put():
