@@ -186,7 +186,10 @@ class RowReader:
         if len(lines) < 3 or not gaps:  # here quoting is the standard, so it takes more proof
             return False
         # A comma before a space may be part of a sentence.
-        counts = ((line.count(delimiter), line.count(f"{delimiter} ")) for line in lines)
+        counts = [(line.count(delimiter), line.count(f"{delimiter} ")) for line in lines]
+        is_sure = any(every - spaced == gaps for every, spaced in counts[1:])
+        if not (is_sure or self._csv.dialect.skipinitialspace):
+            return False
         return all(gaps in (every, every - spaced) for every, spaced in counts)
 
     @property

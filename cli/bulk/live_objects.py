@@ -5,11 +5,12 @@ parts would stay, and clash with those that the thread writes next.
 """
 
 import asyncio
-from collections.abc import Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable
 from typing import Any
 
 from dynamo_ray.add_ons.keys import COLUMNS_PREFIX, KeyKind, data_prefixes, kind_of
-from dynamo_ray.add_ons.rows.records import codec_in
+from dynamo_ray.add_ons.rows.records import codec_in, columns_in
+from dynamo_ray.add_ons.rows.stored_rows import codec_of, first_codecs, is_row
 from dynamo_ray.admin.add_ons import set_keys
 from dynamo_ray.admin.backup_parts import parts_named_by
 from dynamo_ray.admin.backup_tables import united_types
@@ -45,10 +46,11 @@ class LiveObjects:
     ) -> None:
         self.types: dict[bytes, bytes] = {}
         """The column types to load in place of the dumped ones, since live rows need them too."""
-        self._exact, self._loop = client.exact, loop
+        self._client, self._exact, self._loop = client, client.exact, loop
         self._timeout_s, self._if_absent, self._renames = timeout_s, if_absent, renames
         self._areas: set[bytes] = set()  # the prefixes of the parts of threads without a live root
         self._parts: set[bytes] = set()  # the dumped parts of threads
+        self._records: dict[bytes, tuple[bytes, bytes | None]] = {}  # table: (dumped, live)
 
     def check(self, items: Iterable[Item]) -> None:
         """Raise CommandError if one of these items would damage a live object, or be unreadable."""
@@ -69,13 +71,21 @@ class LiveObjects:
             return
         found = self._call(self._exact.get_many([*dumped], timeout_s=self._timeout_s))
         for key, value in dumped.items():
+            if key.startswith(COLUMNS_PREFIX):
+                self._records[key.removeprefix(COLUMNS_PREFIX)] = value, found[key].value
             if (live := found[key].value) is None:
                 self._areas.update(data_prefixes(key, value))
             elif live != value and not self._if_absent:
                 self._check_replacing(key, live, value)
 
-    def finish(self) -> None:
-        """Raise CommandError if a dumped thread has lost its root, but has left later parts."""
+    def finish(self, items: Callable[[], Iterable[Item]]) -> None:
+        """Raise CommandError if a dumped thread or table clashes with the live keys within it.
+
+        `items` reads the dump's ordinary keys again.
+        """
+        for table, (dumped, live) in self._records.items():
+            if (table or live) and codec_in(dumped) and not codec_in(live):
+                self._check_rows(table, dumped, columns_in(live or dumped), items())
         for prefix in sorted({area.partition(b"/")[0] for area in self._areas}):
             self._call(self._check_leftovers(prefix + b"/data/"))
 
@@ -97,6 +107,24 @@ class LiveObjects:
                 Exit.REFUSED,
                 f"the {name} with the key {_quoted(key)} differs from the dump's, and a load would"
                 f" mix the two, {WAYS_OUT.format(how)}",
+            )
+
+    def _check_rows(
+        self, table: bytes, record: bytes, columns: set[str], items: Iterable[Item]
+    ) -> None:
+        if not (codecs := self._call(first_codecs(self._client, table, columns, self._records))):
+            return
+        if (codec := codec_in(record)) == "custom":  # only its rows tell what it writes
+            inner = tuple(one for one in self._records if one != table and one.startswith(table))
+            own = (
+                x.value for x in items if x.key.startswith(table) and not x.key.startswith(inner)
+            )
+            codec = next((codec_of(one) for one in own if is_row(one, table, columns)), "")
+        if codec and codec not in codecs:
+            raise CommandError(
+                Exit.REFUSED,
+                f"the rows of the table {_quoted(table)} have another codec than the dump's, so"
+                " nothing was loaded; drop the table with delete_prefix first, or use --prefix",
             )
 
     async def _check_leftovers(self, prefix: bytes) -> None:

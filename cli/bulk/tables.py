@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from dynamo_ray.add_ons.keys import COLUMNS_PREFIX
 from dynamo_ray.add_ons.rows.encoding import Decoder
 from dynamo_ray.add_ons.rows.records import codec_in
+from dynamo_ray.add_ons.rows.stored_rows import SAMPLE_KEYS, codec_of, first_codecs, is_row
 from dynamo_ray.client import bulk_write
 from dynamo_ray.client.retries import retried
 from dynamo_ray.core.backoff import Backoff
@@ -18,7 +19,6 @@ from dynamo_ray.errors import OperationTimeoutError, UnavailableError
 from .. import render
 from ..keys.object_text import MAGIC
 from .dump_rows import ORDINARY_FIELDS
-from .stored_rows import codec_of, columns_of
 
 if TYPE_CHECKING:
     from dynamo_ray.add_ons.rows.catalog import Format
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 
 WRITABLE = ("json", "objects", "msgpack", "cloudpickle")  # the codecs that need no user's code
 PICKLE = b"\x80"
-SAMPLE_KEYS = 20
 UNKNOWN = "the records of tables cannot be read now, so rows are stored as they are in the file"
 
 
@@ -75,9 +74,7 @@ class Table:
         """Return why a dumped value is refused, if it is a row of this table in another codec."""
         if not self.codecs or not (codec := codec_of(value)) or codec in self.codecs:
             return ""
-        known = self.format.columns.keys()
-        names = columns_of(value, known)
-        if not (names & known and self.owns(names)):
+        if not is_row(value, self.prefix, self.format.columns.keys()):
             return ""
         return (
             f"the row has the codec {codec}, but {self._name} has {min(self.codecs)}; drop that"
@@ -115,7 +112,8 @@ class Tables:
             return ""
         # A dump that records the same codec, or a nested table, has the value where it belongs.
         inner = (one for one in self._dumped if len(one) > len(table.prefix))
-        return "" if self._dumped.get(table.prefix) or key[:-1].startswith((*inner,)) else why
+        is_same = self._dumped.get(table.prefix) and not table.format.is_guessed
+        return "" if is_same or key[:-1].startswith((*inner,)) else why
 
     def _nearest(self, key: bytes) -> Table | None:
         if not self._prefixes or not key[:-1].startswith(self._prefixes):
@@ -148,8 +146,7 @@ async def _tables(client: AsyncClient, prefix: bytes) -> Tables:
 async def _codecs(client: AsyncClient, prefix: bytes, found: Format) -> set[str]:
     if found.codec in WRITABLE and not found.is_guessed:
         return {found.codec}
-    rows = client.scan(prefix, limit=SAMPLE_KEYS, partial=True)
-    return {codec_of(value) async for _, one in rows for value in one.values} - {""}
+    return await first_codecs(client, prefix, found.columns.keys())
 
 
 def _row_in(value: bytes) -> dict[str, Any] | None:

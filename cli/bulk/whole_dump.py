@@ -11,6 +11,7 @@ from typing import Any
 import msgpack
 
 from dynamo_ray.add_ons.keys import COLUMNS_PREFIX
+from dynamo_ray.add_ons.rows.stored_rows import codec_of
 from dynamo_ray.client.bulk_write import BulkInput, Item, Omitted, Refusal, read_chunk
 
 from ..exits import CommandError, Exit
@@ -19,7 +20,6 @@ from .dump_rows import KEYS, VALUES, DumpError, DumpItem, ExactKey, Origin, Pair
 from .inputs import Source
 from .items import EXPIRED, ONLY_VALUES
 from .live_objects import LiveObjects
-from .stored_rows import codec_of
 from .tables import Tables
 
 IN_MEMORY_BYTES = 16 * 1024 * 1024
@@ -107,13 +107,18 @@ class WholeDump(Source):
                         self._objects.check(self._exact_items(chunk))
                     rows = list(map(_as_row, chunk))
                     sizes.append(file.write(msgpack.packb(rows, unicode_errors="surrogatepass")))
+
+                def chunks() -> Iterator[list[BulkInput]]:
+                    file.seek(0)
+                    for size in sizes:
+                        rows = msgpack.unpackb(file.read(size), unicode_errors="surrogatepass")
+                        yield [*map(_from_row, rows)]
+
                 if self._objects:
-                    self._objects.finish()
-                file.seek(0)
-                for done, size in enumerate(sizes, 1):
+                    self._objects.finish(lambda: _ordinary(chain.from_iterable(chunks())))
+                for done, chunk in enumerate(chunks(), 1):
                     self._share = done / len(sizes)
-                    rows = msgpack.unpackb(file.read(size), unicode_errors="surrogatepass")
-                    yield from self._unmixed([*map(_from_row, rows)])
+                    yield from self._unmixed(chunk)
         except OSError as error:
             raise CommandError(
                 Exit.FAILED,
@@ -206,6 +211,10 @@ def _is_lock(item: Item) -> bool:
     from dynamo_ray.admin.exact import is_lock  # loads pyarrow
 
     return is_lock(bytes(item.key), item.value, item.expiry_ms)
+
+
+def _ordinary(items: Iterable[BulkInput]) -> Iterator[DumpItem]:
+    return (x for x in items if isinstance(x, DumpItem) and not isinstance(x.key, ExactKey))
 
 
 def _as_row(item: BulkInput) -> tuple[Any, ...]:

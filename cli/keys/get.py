@@ -176,11 +176,21 @@ def _show(key: bytes, values: Sequence[bytes]) -> bool:
     values = [object_json(value).encode() or value for value in values]
     if b"\t" in key or list_keys.BREAKS_LINE.search(key):
         return False
-    if any(b"\n" in value.removesuffix(b"\n") for value in values):
+    if any(map(_has_several_lines, values)):
         return False
     for value in values:
         sys.stdout.buffer.write(b"%b\t%b\n" % (key, value))
     return True
+
+
+def _has_several_lines(value: bytes) -> bool:
+    line = value[:-1].removesuffix(b"\r") if value.endswith(b"\n") else value
+    if b"\n" in line or b"\r" in line:
+        return True
+    # The rarer line breaks count only in text, because many binary values have their bytes.
+    with suppress(UnicodeDecodeError):
+        return bool(list_keys.BREAKS_LINE.search(line)) and "\0" not in line.decode()
+    return False
 
 
 def _as_json(shown: shared.Shown) -> dict[str, Any]:

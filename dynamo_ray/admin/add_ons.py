@@ -1,4 +1,4 @@
-"""Registers the add-ons' admin hooks: Redis' status and databases, CRDTs, first_seen's keys."""
+"""Registers the add-ons' admin hooks: Redis' status and databases, CRDTs, sets and tables."""
 
 from collections.abc import Callable, Hashable, Sequence
 from typing import Protocol
@@ -12,6 +12,7 @@ from dynamo_ray.add_ons.redis.admin.status import redis_status as redis_status
 from dynamo_ray.add_ons.redis.logic.databases import PREFIXES
 from dynamo_ray.add_ons.redis.logic.own_keys import is_in_database as is_in_database
 from dynamo_ray.add_ons.redis.logic.own_keys import may_be_own as may_be_own
+from dynamo_ray.add_ons.rows.records import codec_in as codec_in
 from dynamo_ray.core.versions.clock import Dot
 from dynamo_ray.core.versions.version import State, Version
 

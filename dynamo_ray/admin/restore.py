@@ -44,6 +44,7 @@ from dynamo_ray.admin.restore_blocks import Planner, compare
 from dynamo_ray.admin.restore_exact import (
     ExactRestorer,
     MissingExactRestorer,
+    check_codecs,
     is_selected,
     root_of,
     roots_in,
@@ -146,9 +147,9 @@ async def restore(
     a whole key, and selects no longer ones.
 
     Raises BackupRefusedError, before writing anything, if a backup file is damaged, the keys exceed
-    the cluster's limits, or a merge might undo a delete or a later write. Raises UnavailableError
-    if too few nodes answer, and BackupError if a file cannot be read; it is then safe to restore
-    again.
+    the cluster's limits, a table has another codec now, or a merge might undo a delete or a later
+    write. Raises UnavailableError if too few nodes answer, and BackupError if a file cannot be
+    read; it is then safe to restore again.
     """
     settings, undoes = cluster.config.settings, overwrite or only_missing
     source = Source(folder, backup, prefix, settings.partitions, database, is_key)
@@ -159,6 +160,7 @@ async def restore(
         session = reader = None
         if undoes or backup.exact_files:
             session, reader = await stack.enter_async_context(_as_client(cluster, backup))
+            await check_codecs(source, Values(session), only_missing)
         failed: set[bytes] = set()
         ordinary = partial(_Restorer, nodes, settings, source, on_progress, clock, failed)
 

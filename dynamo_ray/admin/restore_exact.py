@@ -13,12 +13,13 @@ from itertools import compress
 from typing import Any
 
 from dynamo_ray.add_ons.keys import (
+    COLUMNS_PREFIX,
     composite_of_part,
     composite_of_root,
     data_prefixes,
     tracks_parts,
 )
-from dynamo_ray.admin.add_ons import is_in_database, may_be_own
+from dynamo_ray.admin.add_ons import codec_in, is_in_database, may_be_own
 from dynamo_ray.admin.backup import OnProgress
 from dynamo_ray.admin.clock import Clock
 from dynamo_ray.admin.exact import (
@@ -78,6 +79,30 @@ async def roots_in(source: Source, undoes: bool) -> dict[bytes, bytes]:
             " incomplete, and nothing was restored; use another backup, or a prefix without them"
         )
     return roots
+
+
+async def check_codecs(source: Source, values: Values, only_missing: bool) -> None:
+    """Raise BackupRefusedError if rows would go into a table whose record keeps another codec."""
+    if not (source.prefix or only_missing):  # the records are restored as the rows are
+        return
+    saved = {
+        row.key: codec_in(row.value)
+        async for rows in source.other_rows()
+        for row in rows
+        if row.key.startswith(COLUMNS_PREFIX)
+        if source.has_types_of_rows(row.key) or (only_missing and source.selects(row.key))
+    }
+    # Of the tables that enclose the selection, only the innermost has rows in it.
+    outer = sorted(filter((COLUMNS_PREFIX + source.prefix).startswith, saved))[:-1]
+    keys = [key for key, codec in saved.items() if codec and key not in outer]
+    for key, live in zip(keys, await values.get(keys), strict=True):
+        if (codec := codec_in(live.value)) not in ("", saved[key]):
+            table = key.removeprefix(COLUMNS_PREFIX)
+            how = "drop it with delete_prefix" if table else f"delete its rows and {quoted(key)}"
+            raise BackupRefusedError(
+                f"the table {quoted(table)} has the codec {codec}, but {saved[key]} in the backup,"
+                f" so nothing was restored; first {how}, or select other keys"
+            )
 
 
 def root_of(key: bytes, roots: dict[bytes, bytes]) -> bytes:

@@ -11,6 +11,7 @@ import pyarrow as pa
 
 from dynamo_ray.add_ons.rows import catalog
 from dynamo_ray.add_ons.rows.column_types import types_of
+from dynamo_ray.add_ons.rows.row_codecs import row_converter
 from dynamo_ray.add_ons.rows.writing import key_columns
 from dynamo_ray.admin.scan import warn_of_partial_result
 from dynamo_ray.admin.status import status
@@ -181,7 +182,9 @@ def _key_names(key: Any) -> tuple[str, ...]:
 
 async def _prepare_prefix(writing: WriteSpec) -> None:
     async with await open_async(writing.arguments) as client:
-        await catalog.prepare(client, writing.prefix, writing.codec_name)
+        name = writing.codec_name
+        shape = "objects" if name == "custom" and row_converter(writing.codec) else name
+        await catalog.prepare(client, writing.prefix, name, shape, writing.key)
 
 
 async def _record_empty_table(writing: WriteSpec) -> None:

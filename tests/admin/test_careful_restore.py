@@ -214,3 +214,26 @@ def test_finished_restore_of_a_prefix_is_not_taken_for_an_interrupted_one(tmp_pa
         assert_refused(new, "ordinary", saved)
         forget(new, 3)  # the marker leaves by itself
         assert_refused(new, "ordinary", saved)
+
+
+def test_rows_are_not_restored_into_a_table_that_has_another_codec_now(tmp_path):
+    record, inner = "dynamo-ray:columns:a:", "dynamo-ray:columns:a:x:"
+    with site(1) as one:
+        put(one, "ordinary", [*KEYS, "a:x:1"])
+        put(one, "exact", [record, inner], b'{"codec": "json"}')
+        saved = one.back_up(tmp_path)
+        delete(one, "ordinary", KEYS)
+        put(one, "exact", [record], b'{"codec": "objects"}')
+        for options in (
+            {"overwrite": True, "prefix": b"a:1", "is_key": True},
+            {"overwrite": True, "prefix": b"a:"},
+            {"overwrite": True, "prefix": b"a", "dry_run": True},
+            {"only_missing": True},
+        ):
+            with pytest.raises(BackupRefusedError, match="delete_prefix"):
+                one.restore(saved, **options)
+        assert not values(one, "ordinary")
+        for prefix in b"b:", b"a:x:", b"":
+            one.restore(saved, overwrite=True, prefix=prefix)
+        assert len(values(one, "ordinary")) == len(KEYS)
+        assert one.call(one.exact.get(record)).value == b'{"codec": "json"}'

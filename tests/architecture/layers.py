@@ -150,7 +150,7 @@ REGISTRATIONS = {
     "dynamo_ray/server/coordinator/add_ons.py": {"first_seen.server", "redis.port"},
     "dynamo_ray/server/node/add_ons.py": {"crdt.erasing"},
     "dynamo_ray/admin/add_ons.py": {"crdt.logic", "crdt.restoring", "first_seen.logic"}
-    | {"redis.admin.status", "redis.logic"},
+    | {"redis.admin.status", "redis.logic", "rows.records"},
     "dynamo_ray/cluster/add_ons.py": {"redis.admin"},
     "dynamo_ray/sim/add_ons.py": {"crdt.sim", "first_seen.sim", "redis.sim"},
     "dynamo_ray/__init__.py": {"crdt", "crdt.payloads", "first_seen.datasets"}

@@ -11,7 +11,14 @@ from typing import NamedTuple
 
 from dynamo_ray.add_ons.keys import COLUMNS_PREFIX
 from dynamo_ray.add_ons.rows.column_types import ColumnTypes, merged
-from dynamo_ray.add_ons.rows.records import codec_in, forget_if_empty, has_rows, tables_within
+from dynamo_ray.add_ons.rows.records import (
+    codec_in,
+    columns_in,
+    forget_if_empty,
+    has_rows,
+    tables_within,
+)
+from dynamo_ray.add_ons.rows.stored_rows import first_codecs
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.bulk_write import RETRY_FIRST_S, RETRY_FOR_S
 from dynamo_ray.client.retries import retried
@@ -42,24 +49,32 @@ async def record(client: AsyncClient, prefix: bytes, new: ColumnTypes, codec: st
     await _retried(lambda: client.exact.update(key, change))
 
 
-async def prepare(client: AsyncClient, prefix: bytes, codec: str) -> None:
+async def prepare(
+    client: AsyncClient, prefix: bytes, codec: str, shape: str, key: Sequence[str]
+) -> None:
     """Forget the empty tables within `prefix`, and check that a table can be written there.
 
     Raises BadRequestError if a new table would take over the keys of an enclosing one, or if the
-    table has rows of another codec.
+    table has rows of another codec. If no codec is recorded, `shape` is compared with the rows: it
+    is the codec that the new rows will look like, or "custom" if that is unknown.
     """
 
     async def check() -> None:
         for table in await _within(client, prefix):
             await forget_if_empty(client, table)
         found = await client.exact.get(COLUMNS_PREFIX + prefix)
-        if not found.found:
-            if (outer := await _enclosing(client, prefix)) and (key := await _row(client, prefix)):
-                raise BadRequestError(
-                    f"the prefix {prefix!r} covers rows of the table with the prefix"
-                    f" {max(outer)!r}, such as {key[:100]!r}; {OVERLAP_ADVICE}"
-                )
-        elif (old := codec_in(found.value)) not in ("", codec) and await _row(client, prefix):
+        outer = {} if found.found else await _enclosing(client, prefix)
+        if outer and (row := await _row(client, prefix)):
+            raise BadRequestError(
+                f"the prefix {prefix!r} covers rows of the table with the prefix"
+                f" {max(outer)!r}, such as {row[:100]!r}; {OVERLAP_ADVICE}"
+            )
+        old = codec_in(found.value)
+        if not old and shape != "custom" and (prefix or found.found):
+            known = columns_in(found.value) or {*key, *(one.partition(".")[0] for one in key)}
+            codecs = await first_codecs(client, prefix, known)
+            old = "" if shape in codecs else min(codecs, default="")
+        if old not in ("", codec) and await _row(client, prefix):
             name = "a class or your own codec" if old == "custom" else f'codec="{old}"'
             drop = f"drop the table with delete_prefix({_quoted(prefix)})"
             if not prefix or await nested(client, prefix):  # that would delete other keys, too
@@ -158,15 +173,14 @@ async def formats(client: AsyncClient, prefix: bytes) -> dict[bytes, Format]:
             found[name] = Format({}, "", is_guessed=True)
         else:
             codec = codec_in(one)
-            found[name] = Format(columns, codec or await _guessed_codec(client, name), not codec)
+            found[name] = Format(columns, codec or await _guess(client, name, columns), not codec)
     return found
 
 
-async def _guessed_codec(client: AsyncClient, prefix: bytes) -> str:
+async def _guess(client: AsyncClient, prefix: bytes, columns: ColumnTypes) -> str:
     # Records up to release 0.11 have no codec, and rows of a class look like those of "objects".
-    async for _, row in client.scan(prefix, after=prefix or None, limit=1):
-        return "json" if all(value.startswith(b"{") for value in row.values) else ""
-    return "json"
+    is_json = await first_codecs(client, prefix, columns.keys()) == {"json"}
+    return "json" if is_json or not await _row(client, prefix) else ""
 
 
 async def _within(client: AsyncClient, prefix: bytes) -> dict[bytes, bytes | None]:

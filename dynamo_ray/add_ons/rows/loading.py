@@ -75,7 +75,12 @@ class RowConverter:
 
     def with_keys(self, row: dict[str, Any], key: tuple[str, ...]) -> dict[str, Any]:
         """Return `row` with its `key` columns spelled as in the table's keys: 7 for 7.0."""
-        return row | {name: self._cell(name, row[name], True, True) for name in key if name in row}
+        return row | {name: self._key_cell(name, row[name]) for name in key if name in row}
+
+    def _key_cell(self, name: str, given: Any) -> Any:
+        if name in self._coded and name not in self._columns:
+            name, given = self._coded[name], {"base64": given}
+        return self._cell(name, given, True, True)
 
     def _cell(self, name: str, given: Any, as_json: bool, has_base64: bool) -> Any:
         kind = self._columns.get(name, ["null"])

@@ -20,6 +20,13 @@ def codec_in(record: bytes | None) -> str:
     return ""
 
 
+def columns_in(record: bytes | None) -> set[str]:
+    """Return the names of the columns in a table's record, or none if it is damaged."""
+    with suppress(ValueError, LookupError, TypeError, RecursionError):
+        return set(json.loads(record or b"")["columns"])
+    return set()
+
+
 async def tables_within(client: Client, prefix: bytes) -> list[bytes]:
     """Return the prefixes of the recorded tables that begin with `prefix`."""
     # Ordinary keys must stay usable while some exact keys are unavailable.

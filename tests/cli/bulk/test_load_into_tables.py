@@ -13,7 +13,7 @@ import dynamo_ray
 from dynamo_ray.add_ons.rows.catalog import Format
 from dynamo_ray.add_ons.rows.column_types import described
 from dynamo_ray.add_ons.rows.loading import RowConverter
-from dynamo_ray.errors import UnavailableError
+from dynamo_ray.errors import BadRequestError, UnavailableError
 from dynamo_ray.testing import InProcessCluster
 from tests.add_ons.rows.every_type import DAY, EVERY
 
@@ -29,6 +29,13 @@ class Spend:
     spend: float
 
 
+class OwnJson:
+    decode = staticmethod(json.loads)
+
+    def encode(self, row):
+        return json.dumps(row).encode()
+
+
 class Table:
     def __init__(self, dr, client):
         self.dr, self.client = dr, client
@@ -42,6 +49,13 @@ class Table:
     def load(self, text, *options, prefix="t:"):
         words = "-", "--format", "csv", "--key", "id", "--prefix", prefix, *options
         return self.dr("load", *words, stdin=text.encode())
+
+    def forget_codec(self, keeps_record=True):
+        record = json.loads(self.client.exact.get(key := "dynamo-ray:columns:t:").value)
+        del record["codec"]
+        self.client.exact.update(
+            key, lambda _: json.dumps(record).encode() if keeps_record else None
+        )
 
     def stored(self):
         return {key: found.value for key, found in self.client.scan("")}
@@ -124,9 +138,7 @@ def test_table_of_a_class_is_refused(table):
 @pytest.mark.parametrize(("codec", "code"), [("json", 0), ("objects", 1)])
 def test_table_of_an_earlier_release_takes_rows_only_if_it_is_json(table, codec, code):
     before = table.write(ROWS, codec)
-    record = json.loads(table.client.exact.get(key := "dynamo-ray:columns:t:").value)
-    del record["codec"]
-    table.client.exact.put(key, json.dumps(record).encode())
+    table.forget_codec()
     assert table.load(CORRECTED).code == code and (table.stored() == before) == bool(code)
 
 
@@ -247,3 +259,66 @@ def test_shortcuts_give_the_same_bytes_as_arrow(monkeypatch, codec):
     quick = [*values()]
     monkeypatch.setattr("dynamo_ray.add_ons.rows.loading._quickly", lambda *_: NotImplemented)
     assert quick == [*values()]
+
+
+@pytest.mark.parametrize("keeps_record", [True, False])
+@pytest.mark.parametrize(
+    ("dumped", "live"), [("json", "objects"), (Spend, "json"), (OwnJson(), "objects")]
+)
+def test_dump_is_compared_with_rows_whose_codec_is_not_recorded(table, keeps_record, dumped, live):
+    rows = ROWS.select(["id", "spend"])
+    table.write(rows, dumped)
+    dump = table.dr("dump", "-").out
+    table.forget_codec(keeps_record)
+    assert table.dr("load", "-", stdin=dump).code == 0
+    table.client.delete_prefix("t:")
+    before = table.write(rows, live)
+    table.forget_codec(keeps_record)
+    done = table.dr("load", "-", stdin=dump)
+    assert done.code == 8 and "delete_prefix" in done.err and table.stored() == before
+
+
+def test_record_of_a_dump_exempts_no_rows_if_the_table_has_no_codec_recorded(table):
+    before = table.write(pa.table({"id": [1]}), "json")
+    table.client.put("t:2", dynamo_ray.codec("objects").encode({"id": 2}))
+    dump = table.dr("dump", "-").out
+    table.client.delete("t:2")
+    table.forget_codec()
+    assert table.dr("load", "-", stdin=dump).code == 1 and table.stored() == before
+
+
+@pytest.mark.parametrize("keeps_record", [True, False])
+@pytest.mark.parametrize(("old", "new"), [("json", "objects"), ("json", Spend), ("objects", None)])
+def test_write_dataset_keeps_a_codec_that_is_not_recorded(table, keeps_record, old, new):
+    rows = ROWS.select(["id", "spend"])
+    table.write(pa.table({"id": range(25), "spend": [0.5] * 25}), new, "t:0:")
+    table.client.put("t:!", b"text")
+    before = table.write(rows, old)
+    table.forget_codec(keeps_record)
+    with pytest.raises(BadRequestError, match=f'codec="{old}"'):
+        table.write(rows, new)
+    assert table.stored() == before == table.write(rows, old)
+
+
+def test_write_dataset_is_not_refused_for_keys_that_are_no_rows(table):
+    table.client.put_many({"t:meta": b'{"by": "me"}', "t:note": b"{", "a": b'{"id": 1}'})
+    table.client.shared_set("t:set").add("id")
+    for prefix in "t:", "":
+        rows = SimpleNamespace(tasks=[[ROWS]], write_datasink=None, schema=lambda **_: None)
+        dynamo_ray.write_dataset(rows, "carts", key="id", prefix=prefix, codec="objects")
+    table.client.shared_set("t:set").delete_key()
+
+
+@pytest.mark.parametrize("codec", [Spend, OwnJson()])
+def test_own_codec_may_write_to_its_table_of_an_earlier_release(table, codec):
+    before = table.write(rows := ROWS.select(["id", "spend"]), codec)
+    table.forget_codec()
+    assert table.write(rows, codec) == before
+
+
+@pytest.mark.parametrize("codec", ["json", "objects"])
+def test_base64_column_may_be_named_as_the_key(table, codec):
+    before = table.write(pa.table({"id": [b"\xff\x01", b"abcd"]}), codec)
+    words = "-", "--format", "csv", "--key", "id_base64", "--prefix", "t:"
+    done = table.dr("load", *words, stdin=b"id_base64\n/wE=\nYWJjZA==\n")
+    assert done.code == 0 and table.stored() == before

@@ -65,6 +65,7 @@ def test_valid_csv_of_other_widths_is_stored(tmp_path, text, key):
     ("delimiter", "cell", "quoting"),
     [
         (",", "1 Main St\nSpringfield, IL", csv.QUOTE_MINIMAL),
+        (",", "John Smith\n12 Main St, Apt 4\nSpringfield, IL", csv.QUOTE_MINIMAL),
         (",", "x,y\n1,2", csv.QUOTE_MINIMAL),
         (",", "Total:\n1,200 EUR", csv.QUOTE_MINIMAL),
         (",", "x = 1\nf(a,b)", csv.QUOTE_NONNUMERIC),
@@ -168,3 +169,10 @@ def test_dump_orders_siblings_by_the_latest_write_of_each_value():
         (b"b", 0, 2, 5),
         (b"a", 1, 2, 9),
     ]
+
+
+@pytest.mark.extended
+def test_rows_between_quotes_are_listed_if_the_delimiter_has_a_space(dr, carts):
+    text = b'key, text\n1, "best\n2, foo\n3, 12"\n'
+    done = dr("load", "-", "--format", "csv", "--delimiter", ", ", stdin=text)
+    assert done.code == 1 and "lines 2 to 4" in done.err

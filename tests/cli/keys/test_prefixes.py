@@ -4,6 +4,7 @@ from itertools import product
 
 import pytest
 
+import dynamo_ray
 from cli.keys.list_keys import example, printable
 from dynamo_ray.admin.scan import Reader
 from tests.cli.conftest import Command
@@ -73,6 +74,16 @@ def test_get_prefix_prints_no_line_that_could_pass_for_another_key(dr: Command) 
         dr("put", key, "v")
     found = dr("get", "--prefix", "unclear:3")
     assert (found.code, found.out) == (9, b"") and "2 key(s)" in found.err
+
+
+def test_get_prefix_knows_every_line_break_of_a_value(dr: Command) -> None:
+    kept = [b"a\n", b"a\r\n", b"\xff\x0b\x1c", b"\0\0\0\x0c"]
+    broken = [b"x\rg:2\tforged", b"\xff\rx", b"a\r\r\n", b"a\x0bb", "a\u2028b".encode()]
+    with dynamo_ray.connect("carts") as client:
+        client.put_many({f"breaks:{at}": one for at, one in enumerate(kept + broken)})
+    found = dr("get", "--prefix", "breaks:")
+    assert found.out == b"".join(b"breaks:%d\t%b\n" % one for one in enumerate(kept))
+    assert found.code == 9 and "5 key(s)" in found.err
 
 
 def test_get_prefix_in_terminal_prints_one_line_per_value(
