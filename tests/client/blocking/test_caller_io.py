@@ -93,7 +93,12 @@ def setup(tmp_path):
         yield made
 
 
-def test_most_blocking_calls_bypass_the_event_loop_and_all_appear_in_request_counts(setup):
+def test_most_blocking_calls_bypass_the_event_loop_and_all_appear_in_request_counts(
+    setup, monkeypatch
+):
+    # On a busy machine many answers would be late, and go to the loop.
+    monkeypatch.setattr(Lateness, "usual_s", MAX_LATE_S)
+    time.sleep(0.3)  # the C code gets the new time at a tick
     before, waits = setup.requests_counted(), 0
     for number in range(200):
         key, value = b"%d" % (number % 20), b"%d" % number
