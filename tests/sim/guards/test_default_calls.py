@@ -77,8 +77,8 @@ BUGS = {
     "large batches take the clocks of one owner": (
         "puts_overwrite",
         ClockRead._finish,
-        "and has_seen_all(",
-        "and count > 16 or tickets[row] is None and has_seen_all(",
+        "= list(joined),",
+        "= list(self._answers[nodes[0]] if count > 16 and nodes else joined),",
     ),
     "deletes replace nothing": (
         "puts_overwrite",
