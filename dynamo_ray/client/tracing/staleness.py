@@ -202,7 +202,9 @@ class _Probes:
         loop = asyncio.get_running_loop()
         for turn in count():
             await self._probe(keys[turn % len(keys)])
-            if loop.time() >= ends_at or isinstance(self.problem, ClosedError):
+            # One stall can spoil all probes of a short run, so try each key before giving up.
+            is_known = self.found.observations or self.problem or turn + 1 >= len(keys)
+            if (is_known and loop.time() >= ends_at) or isinstance(self.problem, ClosedError):
                 return
 
     async def _probe(self, key: str) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 import dynamo_ray
 from dynamo_ray import AsyncClient, BadRequestError, UnavailableError
-from dynamo_ray.client.tracing.staleness import KEY, KEYS, Staleness
+from dynamo_ray.client.tracing.staleness import CONCURRENCY, KEY, KEYS, Staleness, _Probes
 from dynamo_ray.client.transport.operations import PutOperations
 from tests.support.loopback import Loopback, Threaded, run_for_real
 
@@ -78,6 +78,17 @@ def test_staleness_statistics_count_each_read_once(tmp_path: Path) -> None:
                 await client.get("k", r=1)
             assert server.coordinator.missed.to_dict()["reads"] == before + 3
             assert ((await client.staleness(0.1)).reads or 0) > 3
+
+    run_for_real(scenario())
+
+
+def test_short_measurement_goes_on_if_its_first_probes_are_spoilt(tmp_path, monkeypatch):
+    take, spoilt = _Probes._take, [{}] * CONCURRENCY
+    monkeypatch.setattr(_Probes, "_take", lambda self, x: take(self, spoilt.pop() if spoilt else x))
+
+    async def scenario():
+        async with Loopback(tmp_path) as cluster:
+            assert (await (await cluster.connect()).staleness(0.0001)).probes
 
     run_for_real(scenario())
 
