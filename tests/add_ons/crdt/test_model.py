@@ -232,7 +232,7 @@ def test_replicas_match_the_reference_set_if_the_clock_is_pruned_during_use(monk
 @pytest.mark.parametrize("usual", [History, BusyHistory])
 def test_replicas_match_the_reference_set_while_nodes_erase_items(monkeypatch, seeds, usual):
     history = type("ErasingHistory", (Erasing, usual), {})
-    counts = run_histories(monkeypatch, range(len(seeds)), history=history)
+    counts = run_histories(monkeypatch, range(2 * len(seeds)), history=history)
     assert counts["erased"] >= len(seeds) // 2
 
 
