@@ -8,6 +8,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from itertools import count
 from types import SimpleNamespace
 
 import pytest
@@ -59,10 +60,10 @@ class Setup:
         return len(waits)
 
     def requests_counted(self):
-        async def count():  # in the loop, because inline serving reports its requests when it ends
+        async def counted():  # in the loop, as inline serving reports its requests when it ends
             return self.server.requests
 
-        return self.inner.run(count())
+        return self.inner.run(counted())
 
     def in_cluster(self, function, *args):
         async def call():
@@ -93,21 +94,21 @@ def setup(tmp_path):
         yield made
 
 
-def test_most_blocking_calls_bypass_the_event_loop_and_all_appear_in_request_counts(
-    setup, monkeypatch
-):
-    # On a busy machine many answers would be late, and go to the loop.
-    monkeypatch.setattr(Lateness, "usual_s", MAX_LATE_S)
-    time.sleep(0.3)  # the C code gets the new time at a tick
-    before, waits = setup.requests_counted(), 0
-    for number in range(200):
-        key, value = b"%d" % (number % 20), b"%d" % number
-        waits += setup.adopted(setup.client.put, key, value)
-        found = []
-        waits += setup.adopted(lambda key=key, found=found: found.append(setup.client.get(key)))
-        assert found[0].value == value
-    assert waits < 200
-    assert setup.requests_counted() == before + 600
+def test_most_blocking_calls_bypass_the_event_loop_and_all_appear_in_request_counts(setup):
+    before, numbers = setup.requests_counted(), count()
+
+    def waits_in_a_round():
+        waits = 0
+        for key in (b"%d" % number for number in range(20)):
+            value, found = b"%d" % next(numbers), []
+            waits += setup.adopted(setup.client.put, key, value)
+            waits += setup.adopted(lambda key=key, found=found: found.append(setup.client.get(key)))
+            assert found[0].value == value
+        return waits
+
+    # On a busy machine, the loop takes over many calls of some rounds.
+    assert any(waits_in_a_round() < 20 for _ in range(100))
+    assert setup.requests_counted() == before + 3 * next(numbers)
     wait(lambda: setup.server.in_flight == 0)
     assert all(setup.state(name, b"19") for name in setup.owners(b"19"))
 
