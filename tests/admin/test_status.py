@@ -17,6 +17,7 @@ from dynamo_ray.cluster.connecting import by_address
 from dynamo_ray.core.membership.membership import MemberRecord
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import AuthenticationError, ClusterNotFoundError, UnavailableError
+from dynamo_ray.process import runtime
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.errors import CallError, Failure
 from dynamo_ray.wire.keys import client_credentials, client_token
@@ -40,7 +41,7 @@ def test_status_reports_all_members_of_a_healthy_cluster(tmp_path: Path) -> None
             for node in found.nodes:
                 server = cluster.nodes[node.name]
                 assert server.record is not None
-                assert (node.state, node.pid, node.hints) == ("up", os.getpid(), {})
+                assert (node.state, node.pid, node.hints) == ("up", runtime.process_id(), {})
                 assert node.address == f"{server.record.host}:{server.record.port}"
                 assert node.incarnation == server.incarnation.hex()
                 assert node.log_bytes > 0 and node.longest_hold_ms >= 0
@@ -50,7 +51,7 @@ def test_status_reports_all_members_of_a_healthy_cluster(tmp_path: Path) -> None
             plain = json.loads(json.dumps(found.to_dict()))
             assert plain["schema"] == "dynamo_ray.status/1" and plain["healthy"]
 
-    run_for_real(scenario())
+    run(scenario())
 
 
 @pytest.mark.extended
