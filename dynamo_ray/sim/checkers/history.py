@@ -178,6 +178,10 @@ class RunConfig:
     slack_ms: int = 0  # how far a member whose clock a fault has set may be from the true time
 
 
+def _is_never_edited(payload: bytes, value: bytes) -> bool:
+    return False  # no lambda, because the drills pickle a history
+
+
 @dataclass(slots=True)
 class History:
     """Everything that was recorded during a simulated run, as input for the checkers."""
@@ -210,7 +214,7 @@ class History:
     unowned: dict[int, int] = field(default_factory=dict)
     lost: set[int] = field(default_factory=set)
     zombie_reads: dict[bytes, list[int]] = field(default_factory=dict)
-    is_edit_of: Callable[[bytes, bytes], bool] = lambda payload, value: False
+    is_edit_of: Callable[[bytes, bytes], bool] = _is_never_edited
     """Whether a payload is a value from which a node has erased removed items."""
     edits: dict[bytes, bytes] = field(default_factory=dict)  # those seen so far, by their hashes
 
