@@ -253,8 +253,9 @@ def test_c_request_sender_uses_the_adaptive_timeout_unless_the_caller_sets_a_tim
             line.traffic.timeouts.default_s = lambda now: 7.0
             line.single_requests._on_busy(False)
             one.expires_ms.clear()
-            await client.put("key", b"value")
-            await named.put("key", b"value")
+            # With a context, a put is one request. After a read, less of its timeout is left.
+            await client.put("key", b"value", b"seen")
+            await named.put("key", b"value", b"seen")
             assert one.expires_ms == [8000, 3000]
 
     run_scenario(scenario)
