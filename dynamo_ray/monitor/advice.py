@@ -5,6 +5,7 @@ from dataclasses import asdict
 from typing import Any
 
 from dynamo_ray.admin.status import NodeStatus, Status
+from dynamo_ray.core.autoscaling.setting import REPLACE_AFTER_S
 from dynamo_ray.core.membership.cluster_time import SLEW
 from dynamo_ray.core.membership.health import Problem
 from dynamo_ray.core.node.dead_data import how_to_make_room, how_to_shorten
@@ -26,19 +27,32 @@ def tombstones_wait(status: Status) -> bool:
 
 
 def absence_advice(status: Status) -> Iterator[str]:
-    """Say for how long the cluster can wait for its absent nodes, and how to give them up."""
-    absent, are_waiting = status.absent, tombstones_wait(status)
-    # One node is usually just restarting. If none answers, the fault may be the observer's.
-    if not are_waiting and not 1 < len(absent.nodes) < len(status.nodes):
-        return
+    """Say for how long the cluster can wait for its absent nodes, and how to give them up.
+
+    Giving up can lose data, so that command is named only after a long outage.
+    """
+    absent = status.absent
     who = f"{join_names(absent.nodes)} {'is' if len(absent.nodes) == 1 else 'are'}"
-    if are_waiting:
+    if tombstones_wait(status):
         times = ((one.memory.get("lasts_s"), one.name) for one in status.nodes)
         outlook = "no node's memory has been seen to grow yet"
         if first := min((one for one in times if one[0] is not None), default=None):
             outlook = f"at this growth, the memory of {first[1]} lasts {duration(first[0] or 0)}"
         yield f"deleted keys stay in memory until {who} back or replaced; {outlook}"
-    yield f"if {who} lost for good, run `{absent.command}`; that loses {absent.risk}"
+    if _may_be_lost(status):
+        yield (
+            f"bring {join_names(absent.nodes)} back if you can; if {who} lost for good, run"
+            f" `{absent.command}`; that loses {absent.risk}"
+        )
+
+
+def _may_be_lost(status: Status) -> bool:
+    """Return whether the absent nodes have no process, and no coordinator has heard them lately."""
+    absent = [one for one in status.nodes if one.name in status.absent.nodes]
+    reports = [one["suspected"] for one in status.coordinators if "suspected" in one]
+    unheard_s = min((its.get(one.name, 0.0) for its in reports for one in absent), default=0.0)
+    are_down = all(one.state == "down" for one in absent)
+    return are_down and unheard_s >= REPLACE_AFTER_S and len(absent) < len(status.nodes)
 
 
 def grace_advice(status: Status) -> Iterator[str]:

@@ -70,13 +70,31 @@ def test_shorter_grace_is_not_recommended_if_it_gains_little(first, grace_s) -> 
 def test_waiting_tombstones_are_reported_with_the_time_left_and_the_command(live_keys) -> None:
     first = node("n1", keys=5, live_keys=live_keys, memory={"lasts_s": 9000})
     second = node("n2", keys=0, live_keys=0, memory={"lasts_s": 7200})
-    taken, are_waiting = sample(1, first, second, NodeStatus("n3", "down")), live_keys < 5
+    pool, are_waiting = [coordinator(suspected={"n3": 300.0})], live_keys < 5
+    taken = sample(1, first, second, NodeStatus("n3", "down"), coordinators=pool)
     for text in said(taken):
         assert ("the memory of n2 lasts 2 h 0 min" in text) == are_waiting
-        assert ("n3 is lost for good, run `COMMAND`; that loses RISK" in text) == are_waiting
+        assert "n3 is lost for good, run `COMMAND`; that loses RISK" in text
     rows = [row for of in taken.numbers().values() for row in of.get(WAITING, ())]
     assert rows == [["n3", "COMMAND", 1]] * are_waiting
     assert taken.numbers()["n2"]["dynamo_memory_left_seconds"] == [[7200]]
+
+
+@pytest.mark.parametrize(
+    ("state", "reports", "is_named"),
+    [
+        ("down", [{"n2": 300, "n3": 900}], True),
+        ("down", [{"n2": 3, "n3": 900}], False),
+        ("down", [{"n2": 900, "n3": 900}, {"n3": 900}], False),
+        ("down", [], False),
+        ("silent", [{"n2": 900, "n3": 900}], False),
+    ],
+)
+def test_command_that_loses_data_is_named_only_after_a_long_outage(state, reports, is_named):
+    pool = [coordinator(f"c{at}", suspected=one) for at, one in enumerate(reports, 1)]
+    nodes = node("n1"), NodeStatus("n2", state), NodeStatus("n3", "down")
+    for text in said(sample(1, *nodes, coordinators=pool)):
+        assert ("COMMAND" in text) == is_named
 
 
 @pytest.mark.parametrize("first", [holding(95, 5, 5), holding(0, 100, 90)])
