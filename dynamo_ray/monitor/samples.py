@@ -239,6 +239,9 @@ _OF_MEMBERS: _Getters = {
 }
 _OF_CLUSTER: _Getters = {
     Family(
+        "dynamo_cluster_info", GAUGE, "Always 1. The id tells clusters of one name apart", ("id",)
+    ): lambda sample: [[sample.status.cluster_id, 1]],
+    Family(
         "dynamo_healthy",
         GAUGE,
         "1 if `status` says HEALTHY, so that a node may be taken down, else 0",
