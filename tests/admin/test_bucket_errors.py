@@ -209,3 +209,92 @@ def test_empty_manifest_is_an_interrupted_upload_only_on_azure(
     (backup / "MANIFEST").touch()
     monkeypatch.setattr(backups, "open_location", lambda *_, **__: store_in(tmp_path, kind))
     assert [one.state for one in backups.listing("")] == [state]
+
+
+class Uploads(Refusing):
+    """Accepts uploads, but answers those that carry `CONTENT` with `server.errors` first."""
+
+    def answer(self) -> None:
+        if "/account/" in self.path and self.command != "PUT":  # Azure's library looks for a folder
+            return super().answer()
+        if self.headers["Transfer-Encoding"] == "chunked":
+            body = b""
+            while size := int(self.rfile.readline(), 16):
+                body += self.rfile.read(size + 2)[:-2]
+            self.rfile.readline()
+        else:
+            body = self.rfile.read(int(self.headers["Content-Length"] or 0))
+        is_gcs = "/storage/v1/" in self.path
+        status, code = 201 if "/account/" in self.path else 200, ""
+        text = json.dumps({"size": str(len(self.server.stored))}) if is_gcs else ""
+        if "alt=media" in self.path:
+            text = self.server.stored
+        elif CONTENT.encode() in body:
+            self.server.uploads += 1
+            if self.server.errors:
+                status, code = self.server.errors.pop(0)
+                text = f"<Error><Code>{code}</Code><Message>no</Message></Error>"
+                text = json.dumps({"error": {"code": status, "message": code}}) if is_gcs else text
+        self.send_response_only(status)
+        if text:
+            self.send_header("Content-Type", f"application/{'json' if is_gcs else 'xml'}")
+        self.send_header("Content-Length", str(len(text)))
+        self.send_header("Connection", "close")
+        self.send_header("Location", f"http://{self.server.address}/upload/storage/v1/session")
+        self.send_header("x-ms-error-code", code)
+        self.send_header("x-ms-request-server-encrypted", "true")
+        self.send_header("ETag", "1")
+        self.send_header("Last-Modified", self.date_time_string())
+        self.end_headers()
+        self.wfile.write(text.encode())
+
+    do_GET = do_HEAD = do_PUT = do_POST = answer
+
+
+CONTENT = "the bytes of a partition"
+
+
+def upload_to(server: Any, store: str, error: tuple[int, str], stored: str = "") -> None:
+    vars(server).update(RequestHandlerClass=Uploads, errors=[error], stored=stored, uploads=0)
+    server.answer_to = lambda line: (404, "ContainerNotFound") if "file" in line else (400, "")
+    folder = open_location(URIS[store].format(server.address), retrying=retries.retried)
+    folder.write("file", [CONTENT.encode()])
+
+
+@pytest.mark.parametrize(
+    "store, code",
+    [
+        ("s3", "IncompleteBody"),
+        ("s3", "BadDigest"),
+        ("s3", "InvalidDigest"),
+        ("s3", "InvalidPart"),
+        ("s3", "XAmzContentSHA256Mismatch"),
+        ("s3", "XAmzContentChecksumMismatch"),
+        ("gs", 'Provided CRC32C "AAAAAA==" doesn\'t match calculated CRC32C "2HvlZg==".'),
+        ("gs", 'Provided MD5 hash "AA==" doesn\'t match calculated MD5 hash "2H==".'),
+        ("gs", "There should be 24 byte(s) according to the Content-Range header."),
+        ("abfs", "Md5Mismatch"),
+        ("abfs", "Crc64Mismatch"),
+    ],
+)
+def test_damaged_upload_is_repeated(server: Any, monkeypatch: Any, store: str, code: str) -> None:
+    monkeypatch.setattr(systems, "SILENCE_S", 60)
+    upload_to(server, store, (400, code))
+    assert server.uploads == 2
+
+
+@pytest.mark.parametrize("store", URIS)
+def test_other_bad_upload_is_not_repeated(server: Any, monkeypatch: Any, store: str) -> None:
+    monkeypatch.setattr(systems, "SILENCE_S", 60)
+    with pytest.raises(WriteFailedError):
+        upload_to(server, store, (400, "InvalidPartOrder"))
+
+
+def test_upload_that_gcs_may_not_replace_counts_only_if_it_has_the_same_bytes(
+    server: Any, monkeypatch: Any
+) -> None:
+    monkeypatch.setattr(systems, "SILENCE_S", 60)
+    refusal = 403, "a@b does not have storage.objects.delete access to the Cloud Storage object."
+    upload_to(server, "gs", refusal, stored=CONTENT)
+    with pytest.raises(WriteFailedError, match="allow deleting"):
+        upload_to(server, "gs", refusal, stored=CONTENT.upper())

@@ -6,10 +6,18 @@ from collections.abc import Callable
 import pyarrow as pa
 
 from dynamo_ray.storage.errors import OutageError, StorageError
+from dynamo_ray.storage.remote.transfers import CANNOT_REPLACE
 from dynamo_ray.uris import masked_in
 
 ADVICE = "check the connection to the backup location and your permissions there"
 STATUS = r"(HTTP status|Azure Error: \S+) "
+# How S3, GCS and Azure report an upload that was cut or changed on the way. Its status is 400, but
+# another attempt may succeed.
+DAMAGED_UPLOAD = re.compile(
+    r"ExceptionName: (IncompleteBody|(Bad|Invalid)Digest|XAmzContent\w+Mismatch|InvalidPart)\b"
+    r"|match calculated (CRC32C|MD5)|according to the Content-Range header"
+    r"|\[(Md5|Crc64)Mismatch\]"
+)
 # Answers that waiting does not change -> advice. pyarrow tells them apart only in its text.
 REFUSALS = {
     "AWS Error NO_SUCH_BUCKET|Bucket '.*' not found|ContainerNotFound"
@@ -19,6 +27,7 @@ REFUSALS = {
     r"AWS Error (INVALID_OBJECT_STATE|\[code 1(29|[3-9]\d)\])|\[Blob(Archived|BeingRehydrated)\]": (
         "if the backup is in an archive tier, retrieve it first; else check the bucket's settings"
     ),
+    CANNOT_REPLACE: "allow deleting objects too, which GCS requires for replacing a damaged upload",
     r"AWS Error \w*(ACCESS_DENIED|ACCESS_KEY|SIGNATURE|TOKEN|UNRECOGNIZED_CLIENT)|ExpiredToken"
     rf"|InvalidToken|Status\((PERMISSION_DENIED|UNAUTHENTICATED)|{STATUS}40[13]"
     "|Failed to get token": "check the credentials and your permissions there",
@@ -46,7 +55,7 @@ def attempt[T](
         text, may_pass = str(error), has_outages and isinstance(error, OSError)
     # Raised outside the handler, because a chained error of pyarrow may quote a secret.
     reason, advice = " ".join(masked_in(text, uri).split()), advice_for(text)
-    if advice or not may_pass:
+    if (advice or not may_pass) and not DAMAGED_UPLOAD.search(text):
         raise refusal(reason, advice or ADVICE)
     raise OutageError(f"cannot {what} ({reason})")
 

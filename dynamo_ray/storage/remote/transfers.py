@@ -13,6 +13,7 @@ from dynamo_ray.storage.remote.requests import OnStep
 STEP_BYTES = 8 << 20
 SLOWEST_BYTES_PER_S = 128 << 10
 CUT_SHORT = "the transfer was cut short"
+CANNOT_REPLACE = "storage.objects.delete"  # the right that GCS then says is missing
 
 
 def download(system: Any, path: str, on_step: OnStep) -> bytes:
@@ -52,6 +53,15 @@ def _read_whole(file: Any, size: int) -> bytes:
 
 
 def upload(system: Any, path: str, parts: Sequence[bytes], on_step: OnStep) -> None:
+    """Write a file, which an earlier attempt may have written already."""
+    try:
+        _send(system, path, parts, on_step)
+    except OSError as error:
+        if CANNOT_REPLACE not in str(error) or download(system, path, on_step) != b"".join(parts):
+            raise
+
+
+def _send(system: Any, path: str, parts: Sequence[bytes], on_step: OnStep) -> None:
     # pyarrow collects small parts, so any write, or closing the file, may send a whole step.
     step_s = min(sum(map(len, parts)), STEP_BYTES) / SLOWEST_BYTES_PER_S
     file = system.open_output_stream(path)
