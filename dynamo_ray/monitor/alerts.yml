@@ -1,18 +1,21 @@
 # Alert rules for Prometheus, printed by `dynamo-ray metrics --alerts`; docs/reference/metrics.md explains them.
 # severity=page needs immediate attention. severity=ticket can wait until the morning: a killed
 # node, for example, restarts automatically.
+#
+# Two clusters can have one name, and an exporter reports a whole cluster. So the rules use `without`
+# and `ignoring`, which keep the labels of each exporter apart.
 groups:
   - name: dynamo_ray_page
     rules:
       - alert: DynamoRequestsFail
         expr: >-
-          sum by (cluster) (rate(dynamo_operations_total{outcome=~"failed|unknown"}[2m]))
-          / sum by (cluster) (rate(dynamo_operations_total[2m])) > 0.001
-          and sum by (cluster) (increase(dynamo_operations_total{outcome=~"failed|unknown"}[5m])) > 3
+          sum without (member, role, op, outcome) (rate(dynamo_operations_total{outcome=~"failed|unknown"}[2m]))
+          / sum without (member, role, op, outcome) (rate(dynamo_operations_total[2m])) > 0.001
+          and sum without (member, role, op, outcome) (increase(dynamo_operations_total{outcome=~"failed|unknown"}[5m])) > 3
           or
-          sum by (cluster) (rate(dynamo_operations_total{outcome="refused"}[2m]))
-          / sum by (cluster) (rate(dynamo_operations_total[2m])) > 0.05
-          and sum by (cluster) (increase(dynamo_operations_total{outcome="refused"}[5m])) > 3
+          sum without (member, role, op, outcome) (rate(dynamo_operations_total{outcome="refused"}[2m]))
+          / sum without (member, role, op, outcome) (rate(dynamo_operations_total[2m])) > 0.05
+          and sum without (member, role, op, outcome) (increase(dynamo_operations_total{outcome="refused"}[5m])) > 3
         for: 3m  # longer than the `rate` window, so that a brief spike does not page
         labels: {severity: page}
         annotations:
@@ -27,15 +30,27 @@ groups:
           runbook: "docs/operating/troubleshooting.md, section Warnings of status: start the nodes that are down. If a node is permanently lost, see docs/operating/nodes.md."
       - alert: DynamoCoordinatorsDown
         # Only coordinators count failed requests, so no other rule would page.
-        expr: max by (cluster) (dynamo_member_up{role="coordinator"}) == 0
+        expr: max without (member, role) (dynamo_member_up{role="coordinator"}) == 0
         for: 2m
         labels: {severity: page}
         annotations:
           summary: "All coordinators of cluster {{ $labels.cluster }} are down"
           runbook: "docs/operating/troubleshooting.md, section Warnings of status: `dynamo-ray status` shows the cause, if it is known on the member's machine."
       - alert: DynamoNobodyAnswers
+        # It is enough that any exporter reports the cluster's id. A new cluster of the same name, at
+        # the same exporter or in the same namespace and job, replaces the old one.
+        # The second part is for exporters of release 0.11 and earlier, which report no id.
         expr: >-
-          count by (cluster) (last_over_time(dynamo_member_up[1d])) unless count by (cluster) (dynamo_member_up)
+          count by (cluster, namespace, job, id) (
+            last_over_time(dynamo_cluster_info[1d])
+            unless on (cluster, namespace, id) dynamo_cluster_info
+            unless on (cluster, namespace, job, instance) dynamo_cluster_info
+            unless on (cluster, namespace, job) dynamo_cluster_info{namespace!=""}
+          )
+          or count by (cluster, namespace, job) (
+            last_over_time(dynamo_member_up[1d])
+            unless on (cluster, namespace, job) (dynamo_member_up or last_over_time(dynamo_cluster_info[1d]))
+          )
           or absent(last_over_time(dynamo_member_up[1d]))
         for: 2m
         labels: {severity: page}
@@ -51,6 +66,32 @@ groups:
           runbook: "docs/operating/troubleshooting.md, section Lost files: stop no node, and run `dynamo-ray backup create` now."
   - name: dynamo_ray_ticket
     rules:
+      # The CronJobs named CLUSTER-backup, from kube-state-metrics, that have had no success for six
+      # hours, although by then a run had begun or was due, or they were suspended.
+      - record: dynamo:backup_cronjob_late
+        expr: >-
+          group by (cluster, namespace) (label_replace(
+            (
+              kube_cronjob_status_last_schedule_time offset 6h
+              unless kube_cronjob_status_last_successful_time offset 6h >= kube_cronjob_status_last_schedule_time offset 6h
+              or kube_cronjob_next_schedule_time < time() - 6 * 3600
+              or kube_cronjob_spec_suspend offset 6h == 1 and kube_cronjob_spec_suspend == 1
+            )
+            and on (namespace, cronjob) kube_cronjob_created{cronjob=~".+-backup"} < time() - 6 * 3600
+            unless on (namespace, cronjob) kube_cronjob_status_last_successful_time > time() - 6 * 3600,
+            "cluster", "$1", "cronjob", "(.+)-backup"
+          ))
+      - alert: DynamoBackupsStopped
+        # Only the scheduler knows that a backup was due. A static target has no label `namespace`.
+        expr: >-
+          dynamo:backup_cronjob_late and on (cluster, namespace) dynamo_healthy
+          or dynamo:backup_cronjob_late and on (cluster) dynamo_healthy{namespace=""}
+          or dynamo_backup_due_timestamp_seconds < time()
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The scheduled backups of cluster {{ $labels.cluster }} fail, hang or do not start"
+          runbook: "docs/operating/backup.md, section Scheduled backups: the log of the last run shows why, or the events of its pod."
       - alert: DynamoSnapshotsFail
         expr: dynamo_snapshots_failing == 1
         for: 2m
@@ -74,7 +115,7 @@ groups:
           summary: "A power loss would cost {{ $labels.member }} of cluster {{ $labels.cluster }} up to {{ $value }} s of acknowledged writes"
           runbook: "docs/operating/running.md, section Durability: write less, use a faster disk, or choose durability `synced`."
       - alert: DynamoRequestsSlow
-        expr: histogram_quantile(0.99, sum by (cluster, op, le) (rate(dynamo_request_seconds_bucket[5m]))) > 0.1
+        expr: histogram_quantile(0.99, sum without (member, role) (rate(dynamo_request_seconds_bucket[5m]))) > 0.1
         for: 10m
         labels: {severity: ticket}
         annotations:
@@ -110,8 +151,8 @@ groups:
           runbook: "docs/operating/running.md, section Ports and logs: the member's log in Ray's directory shows why it exited."
       - alert: DynamoHintsStay
         expr: >-
-          sum by (cluster, owner) (dynamo_hints) > 0
-          and on (cluster, owner) label_replace(dynamo_member_up == 1, "owner", "$1", "member", "(.*)")
+          sum without (member, role) (dynamo_hints) > 0
+          and ignoring (member, role) label_replace(dynamo_member_up == 1, "owner", "$1", "member", "(.*)")
         for: 10m
         labels: {severity: ticket}
         annotations:
@@ -159,7 +200,7 @@ groups:
         # A node whose appends fail may be up again between them, so count its refusals.
         expr: >-
           increase(dynamo_node_refused_total{reason="read_only"}[5m]) > 0
-          unless on (cluster, member) dynamo_disk_free_bytes < dynamo_disk_reserve_bytes
+          unless ignoring (reason) dynamo_disk_free_bytes < dynamo_disk_reserve_bytes
         for: 10m  # longer than the `increase` window, so that one failed append does not alert
         labels: {severity: ticket}
         annotations:
@@ -187,14 +228,14 @@ groups:
           summary: "The memory of {{ $labels.member }} of cluster {{ $labels.cluster }} will be full within an hour"
           runbook: "docs/operating/troubleshooting.md, section Memory is full: nothing is evicted, and `dynamo-ray status` says how to make room. `dynamo-ray usage` shows what takes it."
       - alert: DynamoTombstonesWait
-        expr: dynamo_tombstones_waiting * on (cluster) group_left min by (cluster) (dynamo_memory_left_seconds)
+        expr: dynamo_tombstones_waiting * ignoring (nodes, command) group_left min without (member, role) (dynamo_memory_left_seconds)
         for: 5m
         labels: {severity: ticket}
         annotations:
           summary: "Deleted keys of cluster {{ $labels.cluster }} wait for {{ $labels.nodes }}, and the memory lasts {{ $value | humanizeDuration }}; start what is down, or if it is lost, run `{{ $labels.command }}`"
           runbook: "docs/operating/nodes.md, section Long outages: `dynamo-ray status` says which writes that command can lose."
       - alert: DynamoClockDiffers
-        expr: max by (cluster, machine) (abs(dynamo_clock_offset_seconds)) > 1
+        expr: max without (member, role) (abs(dynamo_clock_offset_seconds)) > 1
         for: 1m
         labels: {severity: ticket}
         annotations:
@@ -214,7 +255,7 @@ groups:
           summary: "The Redis port of cluster {{ $labels.cluster }} is not served as configured"
           runbook: "docs/reference/messages.md, section Redis port: `dynamo-ray redis` shows the cause."
       - alert: DynamoVersionsDiffer
-        expr: count by (cluster) (count by (cluster, version) (dynamo_build_info)) > 1
+        expr: count without (version) (count without (member, role, python, ray, lane) (dynamo_build_info)) > 1
         for: 1h
         labels: {severity: ticket}
         annotations:

@@ -1,6 +1,4 @@
-# For `promtool test rules`; test_alerts.py runs it beside the rules.
-rule_files: [alerts.yml]
-evaluation_interval: 15s
+# Cases for `promtool test rules`, which test_alerts.py runs.
 tests:
   - name: a node is killed and comes back, and a few requests fail
     interval: 15s
