@@ -31,8 +31,8 @@ TIMEOUT_S = 2.5  # how long a one-time print waits for unresponsive members
 async def metrics(
     target: Target,
     listen: str | None = option(
-        f"Serve the metrics at this address (such as localhost:{PORT}) until interrupted. "
-        "Clients on other machines need a token.",
+        f"Serve the metrics at this address until interrupted, such as localhost:{PORT}, or "
+        f":{PORT} for all addresses. Clients on other machines need a token.",
         metavar="HOST:PORT",
     ),
     show_token: bool = flag("Print the token that clients on other machines need, and exit."),
@@ -59,12 +59,13 @@ async def metrics(
 
 
 def parse_listen(address: str) -> tuple[str, int]:
-    host, _, port = address.strip().rpartition(":")
+    """Return the host and port of `--listen`. `:PORT` has the host "", for every address."""
+    host, colon, port = address.strip().rpartition(":")
     if not (port.isascii() and port.isdigit() and int(port) < 65_536) or any(
         map(str.isspace, host)
     ):
         raise UsageError(f"invalid listen address {address!r}; expected HOST:PORT")
-    return host.strip("[]") or "127.0.0.1", int(port)
+    return host.strip("[]") if colon else "127.0.0.1", int(port)
 
 
 def opener(target: Target) -> Connector:

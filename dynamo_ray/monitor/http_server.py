@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+import socket
 import zlib
 from collections.abc import Callable
 from contextlib import suppress
@@ -52,9 +53,16 @@ class Server(web.Server):
         self._open: dict[web.RequestHandler, asyncio.Transport] = {}  # least recently used first
 
     async def open(self, host: str, port: int) -> int:
-        """Start listening and return the bound port. Raises BadRequestError if binding fails."""
+        """Start listening and return the bound port. Raises BadRequestError if binding fails.
+
+        The `host` "" stands for every address of IPv4, and of IPv6 if the machine has that.
+        """
+        loop = asyncio.get_running_loop()
         try:
-            self._listening = await asyncio.get_running_loop().create_server(self, host, port)
+            if host:
+                self._listening = await loop.create_server(self, host, port)
+            else:
+                self._listening = await loop.create_server(self, sock=_on_every_address(port))
         except OSError as error:
             raise BadRequestError(bind_error(host, port, error)) from error
         return int(self._listening.sockets[0].getsockname()[1])
@@ -140,6 +148,13 @@ class _Connection(web.RequestHandler):
         return response
 
 
+def _on_every_address(port: int) -> socket.socket:
+    # asyncio would open a socket for each family, and for port 0 give them different ports.
+    has_ipv6 = socket.has_dualstack_ipv6()
+    family = socket.AF_INET6 if has_ipv6 else socket.AF_INET
+    return socket.create_server(("", port), family=family, dualstack_ipv6=has_ipv6)
+
+
 def _accepts_gzip(accepted: str) -> bool:
     for one in accepted.lower().split(","):
         coding, _, weight = one.replace(" ", "").partition(";q=")
@@ -151,9 +166,10 @@ def _accepts_gzip(accepted: str) -> bool:
 
 def bind_error(host: str, port: int, error: OSError) -> str:
     if error.errno == errno.EADDRINUSE:
-        return f"port {port} of {host} is in use by another program; choose another one"
+        where = host or "this machine"
+        return f"port {port} of {where} is in use by another program; choose another one"
     if error.errno == errno.EACCES:
         return f"only root may listen on port {port}; choose a port above 1023"
     if error.errno == errno.EADDRNOTAVAIL:
-        return f"{host} is not an address of this machine; use 0.0.0.0 for all interfaces"
+        return f"{host} is not an address of this machine; use :{port} for all its addresses"
     return f"cannot listen at {host}:{port}: {error.strerror or error}"

@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import gzip
+import socket
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
 from typing import Any, NamedTuple
@@ -345,6 +346,33 @@ def test_monitoring_token_is_derived_from_the_cluster_token_without_revealing_it
 def test_loopback_addresses_are_recognized() -> None:
     assert all(map(is_loopback, ("localhost", "127.0.0.1", "127.3.2.1", "::1")))
     assert not any(map(is_loopback, ("0.0.0.0", "::", "10.0.0.1", "example.org", "")))
+
+
+@pytest.mark.parametrize("has_ipv6", [True, False])
+def test_empty_host_is_every_address_of_the_families_that_the_machine_has(
+    monkeypatch: pytest.MonkeyPatch, has_ipv6: bool
+) -> None:
+    if has_ipv6:
+        try:
+            socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+        except OSError:
+            pytest.skip("this machine has no IPv6")
+    else:
+        monkeypatch.setattr(socket, "has_ipv6", False)
+
+    async def scenario() -> None:
+        server = Server(lambda request: text_reply(200, ""))
+        port = await server.open("", 0)
+        for host in ["127.0.0.1", "::1"][: 1 + has_ipv6]:
+            reader, writer = await asyncio.open_connection(host, port)
+            writer.write(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            assert (await _read(reader)).status == 200
+            writer.close()
+        with pytest.raises(BadRequestError, match=f"port {port} of this machine is in use"):
+            await Server(lambda request: text_reply(200, "")).open("", port)
+        await server.close()
+
+    _run(scenario())
 
 
 def test_port_in_use_is_reported() -> None:

@@ -20,6 +20,7 @@ from typing import Any
 import pytest
 import yaml
 
+from cli.monitor.metrics import parse_listen
 from dynamo_ray.monitor.access import token_for
 from dynamo_ray.monitor.dashboard import dashboard
 from tests.cli.conftest import IN_A_PROCESS, ROOT, Command, known_as
@@ -58,6 +59,11 @@ def test_metrics_token_is_derived_from_the_cluster_token_unless_set_in_the_envir
 def test_invalid_listen_address_exits_2(dr: Command, carts: Threaded, place: str) -> None:
     done = dr("metrics", "--listen", place)
     assert done.code == 2 and "HOST:PORT" in done.err
+
+
+def test_only_a_colon_without_a_host_stands_for_every_address() -> None:
+    hosts = [parse_listen(one)[0] for one in (":80", "80", "[::1]:80", "0.0.0.0:80")]
+    assert hosts == ["", "127.0.0.1", "::1", "0.0.0.0"]
 
 
 @pytest.mark.extended
