@@ -16,7 +16,7 @@ from dynamo_ray.client.transport.failover import ask_channel
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.core.client.timeouts import DefaultTimeout
 from dynamo_ray.core.messages.messages import Code, Refused
-from dynamo_ray.core.messages.ranges import ClientRange, RangeDone
+from dynamo_ray.core.messages.ranges import NOTHING, SIZES, ClientRange, RangeDone
 from dynamo_ray.errors import (
     BadRequestError,
     DynamoError,
@@ -71,18 +71,18 @@ class ScanCursor:
         self._allows_partial = bool_of("partial", partial)
         self._keys: list[bytes] = []  # listed keys whose values have not been read yet
         self._sizes: list[int] = []  # of those values
-        self._wants_sizes = False  # until the first values are needed
+        self._measure = NOTHING  # until the first values are needed
         self._is_last = False
 
     async def keys(self, session: Session, r: int, timeout_s: float, exact: bool) -> list[bytes]:
         wanted = most = KEYS_PER_PAGE if self._left is None else min(self._left, KEYS_PER_PAGE)
         while not self._is_last and wanted:
-            request = ClientRange(self.prefix, self._after, most, r, exact, self._wants_sizes)
+            request = ClientRange(self.prefix, self._after, most, r, exact, self._measure)
             done = await _page(session, request, timeout_s, self._allows_partial)
             self.degraded |= done.incomplete > 0
             self._after, self._is_last = done.end, done.last
             if done.keys:
-                keys, self._sizes = list(done.keys[:wanted]), list(done.sizes[:wanted])
+                keys, self._sizes = list(done.keys[:wanted]), list(done.measures[:wanted])
                 if len(keys) < len(done.keys):
                     self._after, self._is_last = keys[-1], False
                 self._count(len(keys))
@@ -94,7 +94,7 @@ class ScanCursor:
         self, next_keys: Callable[[], Awaitable[list[bytes]]], get_many: GetMany
     ) -> list[tuple[bytes, Any]]:
         """Return a scan's next (key, read result) pairs, or an empty list if there are no more."""
-        self._wants_sizes = True
+        self._measure = SIZES
         while True:
             self._keys = self._keys or await next_keys()
             if not self._keys:

@@ -63,8 +63,9 @@ class RedisConnection(asyncio.Protocol):
         # A cast is needed because uvloop's transports do not inherit from asyncio.Transport.
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(OUTPUT_BYTES)
-        host, port, *_ = transport.get_extra_info("peername") or ("", 0)
-        self.session = Dispatcher(self._server, self._server.accepted + 1, f"{host}:{port}")
+        ends = (transport.get_extra_info(end) or ("", 0) for end in ("peername", "sockname"))
+        addresses = (f"{host}:{port}" for host, port, *_ in ends)
+        self.session = Dispatcher(self._server, self._server.accepted + 1, *addresses)
         self._pipeline = Pipeline(self.session, self)
         on_bug = partial(self.abort, "internal_error")
         self._end_reading = read_directly(self._transport, self.data_received, on_bug)
@@ -72,6 +73,7 @@ class RedisConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._on_input(self)
+        self.session.heard_at = runtime.monotonic()
         if self._is_plain and not self._pipeline.is_busy:
             # The fast path reads its keys in no order.
             if (keys := keys_of_gets(data)) and (len(keys) == 1 or not self.session.is_strict):
@@ -188,6 +190,7 @@ class RedisConnection(asyncio.Protocol):
             self._pipeline.repeat(self._gets)
         else:
             self._server.commands["get"] += len(values)
+            self.session.last_command = "get"
             if self._is_plain and len(values) == 1 and len(values[0] or b"") < SMALL_BYTES:
                 self._transport.write(encode(values[0], self.session.protocol))
                 if not self._is_blocked:

@@ -52,6 +52,7 @@ class Dispatcher(Session):
             if command is None or not command.accepts(words) or not is_ready:
                 command = self._checked(command, words)
             self.server.commands[command.name] += 1
+            self.last_command = command.name
             if command.role is PLAN and command.writes and self.is_strict:
                 _check_one_key(command, words)
             if self.transaction is not None and command.role is not Role.CONTROL:

@@ -133,6 +133,7 @@ class Pipeline:
             return False
         self.is_busy = session.is_past_handshake = True
         server.commands[name] += 1
+        session.last_command = name
         if server.samplings:
             session.sample((key,), True)
         return True

@@ -38,6 +38,7 @@ _log = logging.getLogger("dynamo_ray.redis")
 
 
 class Login(Protocol):
+    number: int
     is_authenticated: bool
     password: bytes
     address: str

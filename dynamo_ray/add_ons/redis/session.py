@@ -67,12 +67,13 @@ class Transaction:
 
 
 class Session:
-    def __init__(self, server: RedisServer, number: int, address: str) -> None:
+    def __init__(self, server: RedisServer, number: int, address: str, local_address: str) -> None:
         self.server = server
         self.limits = server.settings.limits
         self.number = number
-        self.address = address
-        self.began = runtime.monotonic()
+        self.address, self.local_address = address, local_address
+        self.began = self.heard_at = runtime.monotonic()
+        self.last_command = "NULL"
         self.lib_info: dict[bytes, bytes] = {}  # set by CLIENT SETINFO
         self.has_quit = False
         self.is_past_handshake = False
@@ -98,6 +99,10 @@ class Session:
     def is_strict(self) -> bool:
         """True if commands on several keys must behave as in Redis, or be refused."""
         return self.server.settings.redis_consistency == STRICT
+
+    @property
+    def local_port(self) -> int:
+        return int(self.local_address.rpartition(":")[2])
 
     def wall_s(self) -> float:
         """Return the Unix time in seconds, for the Redis command TIME."""
@@ -136,11 +141,19 @@ class Session:
 
     def description(self) -> str:
         """Return the line about this client in CLIENT LIST."""
-        queued = -1 if self.transaction is None else len(self.transaction.queued)
+        transaction, now = self.transaction, runtime.monotonic()
+        queued, size = (len(transaction.queued), transaction.size) if transaction else (-1, 0)
         return (
-            f"id={self.number} addr={self.address} name={self.name.decode()}"
-            f" age={int(runtime.monotonic() - self.began)} flags={'N' if queued < 0 else 'x'}"
-            f" db={self.database} sub=0 psub=0 multi={queued} user=default resp={self.protocol}"
+            f"id={self.number} addr={_shown(self.address)} laddr={_shown(self.local_address)}"
+            f" name={self.name.decode()} age={int(now - self.began)}"
+            f" idle={int(now - self.heard_at)} flags={'x' if transaction else 'N'}"
+            f" db={self.database} sub=0 psub=0 ssub=0 multi={queued} multi-mem={size}"
+            f" cmd={self.last_command} user=default redir=-1 resp={self.protocol}"
             f" lib-name={self.lib_info.get(b'LIB-NAME', b'').decode()}"
             f" lib-ver={self.lib_info.get(b'LIB-VER', b'').decode()}\n"
         )
+
+
+def _shown(address: str) -> str:
+    host, _, port = address.rpartition(":")
+    return f"[{host}]:{port}" if ":" in host else address

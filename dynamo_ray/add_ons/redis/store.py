@@ -24,7 +24,7 @@ from dynamo_ray.core.client.exact import may_retry
 from dynamo_ray.core.client.ids import CLIENT_BYTES
 from dynamo_ray.core.membership.cluster_time import TOLERANCE_S
 from dynamo_ray.core.messages.messages import Failure, Refused
-from dynamo_ray.core.messages.ranges import ClientRange, RangeDone
+from dynamo_ray.core.messages.ranges import NOTHING, TTLS, ClientRange, RangeDone
 from dynamo_ray.core.settings import MIB, Settings
 from dynamo_ray.process import runtime
 
@@ -126,17 +126,20 @@ class Store:
         after: bytes = b"",
         first_size: int = PAGE_KEYS,
         trace: ListingTrace | None = None,
+        ttls: list[int] | None = None,
     ) -> AsyncIterator[tuple[Sequence[bytes], bytes | None]]:
         """List a database's keys whose names begin with `prefix`, in sorted pages.
 
         `database` is None for all databases. The keys are given as stored, with its prefix.
         Yields (keys, cursor). Pass the cursor as `after` to resume; it is None on the last page.
         Keys that hold dynamo_ray's internal data are left out. A page may be empty.
-        `trace` is told what the pages show of the keys' history.
+        `trace` is told what the pages show of the keys' history. `ttls` is set to the ms that each
+        key of the current page has left, or 0.
         """
         prefix, size = PREFIXES[database or 0] + prefix, min(first_size, PAGE_KEYS)
+        measure = NOTHING if ttls is None else TTLS
         while True:
-            page = await self._page(ClientRange(prefix, after, size, 0, True, with_ballots=True))
+            page = await self._page(ClientRange(prefix, after, size, 0, True, measure, True))
             keys = page.keys
             if not database:  # under the prefix of another database, all keys are its clients'
                 keys = [key for key in keys if database is None or not database_of(key)]
@@ -144,6 +147,8 @@ class Store:
             if trace is not None:
                 ballots = [row for row in page.ballots if database_of(row[0]) == database]
                 trace.add(keys, [row for row in ballots if not is_own(row[0])])
+            if ttls is not None:
+                ttls[:] = map(dict(zip(page.keys, page.measures, strict=True)).__getitem__, keys)
             yield keys, None if page.last else page.end
             if page.last:
                 return

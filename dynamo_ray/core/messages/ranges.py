@@ -24,6 +24,9 @@ from dynamo_ray.core.versions.version import (
 )
 
 NO_LENGTH = bytes(4)
+NOTHING, SIZES, TTLS = range(3)
+"""What a listing can measure of each key: about the bytes of its values, or the ms that an exact
+key has left, which are 0 if it has no TTL."""
 
 
 @value
@@ -33,7 +36,7 @@ class Range:
     after: bytes
     most: int
     exact: bool = False
-    with_sizes: bool = False
+    measure: int = NOTHING
     dead_at_ms: int = 0
     """If set, the page has only a key before which all are dead then, without a state."""
 
@@ -54,7 +57,7 @@ class Ranged:
     last: bool
     doubted: Sequence[int] = ()
     cutoffs: Sequence[Sequence[Any]] = ()
-    sizes: Sequence[int] = ()  # of the states with their values, if the request asks for them
+    measures: Sequence[int] = ()  # one for each key, if the request asks for them
 
 
 @value
@@ -65,7 +68,7 @@ class ClientRange:
     most: int
     r: int = 0
     exact: bool = False
-    with_sizes: bool = False
+    measure: int = NOTHING
     with_ballots: bool = False
     """For exact keys: list only committed values, and return the keys' ballots."""
 
@@ -85,7 +88,7 @@ class RangeDone:
     needed: int  # how many owners of each partition must reply
     received: int  # the lowest number of replies that any partition got from undoubted owners
     incomplete: int = 0
-    sizes: Sequence[int] = ()  # about the bytes of each key's values, if asked for
+    measures: Sequence[int] = ()  # one for each key, if the request asks for them
     ballots: Sequence[Sequence[bytes]] = ()  # (key, ballot), also of tombstones, if asked for
 
 

@@ -68,6 +68,18 @@ def live_summary_of(owner: ExactOwner, key: bytes, register: bytes, now_ms: int)
     return summary
 
 
+def left_ms_of(owner: ExactOwner, key: bytes, register: bytes, now_ms: int) -> int:
+    """Return the rest of a register's TTL, which is at least 1, or 0 if it has none."""
+    _, ttl_ms, start = _outline_of(register)
+    if not ttl_ms:
+        return 0
+    head, partition = (
+        register[start : start + HEAD.size],
+        partition_of(key, len(owner.registers.maps)),
+    )
+    return max(1, ttl_ms - owner.acceptor.age_ms(partition, key, head, now_ms))
+
+
 def _outline_of(register: bytes) -> tuple[bytes, int, int]:
     """Return a register's encoded summary, its TTL in ms, and the offset of its content."""
     middle = 4 + (register[0] << 8) + register[1]

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.messages.effects import Effect, Reply, ReplyTo, Wake
 from dynamo_ray.core.messages.epochs import OTHER_EPOCH
-from dynamo_ray.core.messages.ranges import Range, Ranged, strip_values
-from dynamo_ray.core.node.exact_pages import has_all_votes, live_summary_of
+from dynamo_ray.core.messages.ranges import SIZES, TTLS, Range, Ranged, strip_values
+from dynamo_ray.core.node.exact_pages import has_all_votes, left_ms_of, live_summary_of
 from dynamo_ray.core.replica.key_index import KeyIndex
 from dynamo_ray.core.replica.pages import count_fitting
 from dynamo_ray.core.replica.replica import Replica
@@ -91,22 +91,25 @@ class RangeQueries:
             keys = [] if first is None else [first]
             page = Ranged(keys, [b""] * len(keys), not keys, doubted)
             return [Reply(to, page, 0 if replica.queue.is_empty else replica.queue.last)]
-        is_whole = message.exact or message.with_sizes
+        is_whole = message.exact or message.measure == SIZES
         read = index.ranged if is_whole else index.ranged_without_values
         keys, states = read(message.prefix, message.after, most)
-        is_last, sizes = len(keys) < most, tuple(map(len, states)) if message.with_sizes else ()
+        is_last = len(keys) < most
+        measures = tuple(map(len, states)) if message.measure == SIZES else ()
         if not message.exact:
             states = [*map(strip_values, states)] if is_whole else states
             if sum(map(len, states)) > PAGE_BYTES:  # siblings can be many
                 fits = count_fitting(states, PAGE_BYTES)
                 keys, states, is_last = keys[:fits], states[:fits], is_last and fits == len(keys)
-            page = Ranged(keys, states, is_last, doubted, (), sizes[: len(keys)])
+            page = Ranged(keys, states, is_last, doubted, (), measures[: len(keys)])
             return [Reply(to, page, replica.queue.pending_at(keys))]
         if exact is None:
             return [Reply(to, Ranged([], [], True, doubted))]
-        rows = zip(keys, states, strict=True)
+        rows = list(zip(keys, states, strict=True))
         summaries = [live_summary_of(exact, key, one, now_ms) for key, one in rows]
+        if message.measure == TTLS:
+            measures = tuple(left_ms_of(exact, key, one, now_ms) for key, one in rows)
         cutoffs = sorted(exact.acceptor.cutoffs.items())
         return exact.registers.reply_after_all(
-            to, Ranged(keys, summaries, is_last, doubted, cutoffs, sizes)
+            to, Ranged(keys, summaries, is_last, doubted, cutoffs, measures)
         )

@@ -13,7 +13,7 @@ from itertools import chain
 from dynamo_ray.core.membership.ring import Ring, partition_of, partitions_of
 from dynamo_ray.core.messages.exact import ExactDone
 from dynamo_ray.core.messages.messages import Refused
-from dynamo_ray.core.messages.ranges import Range, Ranged, has_value
+from dynamo_ray.core.messages.ranges import TTLS, Range, Ranged, has_value
 from dynamo_ray.core.messages.summaries import NO_VALUE, NO_VERSION, PROBABLY_EXPIRED, summary_from
 from dynamo_ray.core.scan.partition_scan import EpochMismatch, FetchView, RequestPage
 from dynamo_ray.core.scan.retries import StaleRingRetries
@@ -134,14 +134,17 @@ class PrefixListing:
             if (page.last or key <= page.end) and (ballot := summary_from(state).ballot)
         ]
 
-    def sizes_of(self, keys: Sequence[bytes]) -> list[int]:
-        """Return the largest size that a node has reported for each listed key, if asked to."""
-        sizes = dict.fromkeys(keys if self._request.with_sizes else (), 0)
-        for page in self._pages.values() if sizes else ():
-            for key, size in zip(page.keys, page.sizes, strict=False):
-                if size > sizes.get(key, size):
-                    sizes[key] = size
-        return list(sizes.values())
+    def measures_of(self, keys: Sequence[bytes]) -> list[int]:
+        """Return each listed key's largest size, or the TTL of its latest write, if asked to."""
+        found = dict.fromkeys(keys if self._request.measure else (), 0)
+        is_any_copy = self._request.measure != TTLS
+        for page in self._pages.values() if found else ():
+            for key, state, number in zip(page.keys, page.states, page.measures, strict=False):
+                if number > found.get(key, number) and (
+                    is_any_copy or state == self._held.get(key)
+                ):
+                    found[key] = number
+        return list(found.values())
 
     def _end(self) -> KeyPage:
         request, pages = self._request, self._pages.values()

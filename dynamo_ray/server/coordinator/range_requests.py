@@ -11,7 +11,15 @@ from typing import Any
 
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind
 from dynamo_ray.core.messages.messages import Code, Refused
-from dynamo_ray.core.messages.ranges import ClientRange, Range, Ranged, RangeDone
+from dynamo_ray.core.messages.ranges import (
+    NOTHING,
+    SIZES,
+    TTLS,
+    ClientRange,
+    Range,
+    Ranged,
+    RangeDone,
+)
 from dynamo_ray.core.scan.partition_scan import EpochMismatch, FetchView, RequestPage
 from dynamo_ray.core.scan.ranging import Answer, KeyPage, PrefixListing
 from dynamo_ray.native.columns import shapes_of
@@ -71,9 +79,8 @@ class RangeRequests:
         most = min(message.most, MAX_KEYS)
         if message.exact:  # the page's expired keys must fit into one get
             most = min(most, settings.limits.batch_keys)
-        request = Range(
-            message.prefix, message.after, most, message.exact, bool(message.with_sizes)
-        )
+        measure = message.measure if message.measure in (SIZES, TTLS) else NOTHING
+        request = Range(message.prefix, message.after, most, message.exact, measure)
         machine, span = await self._list(request, needed, until)
         ballots: Sequence[Sequence[bytes]] = ()
         if message.with_ballots:
@@ -83,15 +90,15 @@ class RangeRequests:
         if not (span.keys or span.last or span.incomplete or message.exact):
             span = await self._skip_dead(request, span, needed, until)
         counts = needed, span.received, span.incomplete
-        sizes = machine.sizes_of(span.keys)
-        answer(RangeDone(span.keys, span.end, span.last, *counts, sizes, ballots))
+        measures = machine.measures_of(span.keys)
+        answer(RangeDone(span.keys, span.end, span.last, *counts, measures, ballots))
 
     async def _skip_dead(self, request: Range, span: KeyPage, needed: int, until: float) -> KeyPage:
         """Extend a page without keys over all following keys that are dead at every node."""
         wall_ms, now = self._server.time.wall_ms(), runtime.monotonic()
         ends_at = min(now + MAX_SKIP_S, (now + until) / 2)
         while not span.last and runtime.monotonic() < ends_at:
-            skip = replace(request, after=span.end, with_sizes=False, dead_at_ms=wall_ms)
+            skip = replace(request, after=span.end, measure=NOTHING, dead_at_ms=wall_ms)
             _, further = await self._list(skip, needed, until)
             if further.incomplete or (further.end == span.end and not further.last):
                 break

@@ -317,5 +317,32 @@ def test_client_list_describes_each_connection(tmp_path):
             first, second = (await redis("CLIENT LIST")).splitlines(keepends=True)
             assert first == await redis("CLIENT INFO")
             assert b" name=worker " in second and b" lib-name=mine " in second
+            assert await redis("CLIENT LIST TYPE normal") == first + second
+            numbers = await other("CLIENT ID"), 999, await redis("CLIENT ID")
+            assert await redis("CLIENT LIST ID", *numbers) == second + first
+            port = re.search(rb"tcp_port:(\d+)", await redis("INFO server"))[1]
+            assert b" laddr=127.0.0.1:%b " % port in first
+            for line in "SET a 1", "GET a", "PING":  # each takes another path
+                await other(line)
+                await asyncio.sleep(3.5)
+                shown = await redis("CLIENT LIST ID", numbers[0])
+                assert b" idle=3 " in shown and f" cmd={line.split()[0].lower()} " in shown.decode()
+
+    run(scenario())
+
+
+def test_info_counts_the_keys_with_a_ttl_of_each_database(tmp_path, monkeypatch):
+    monkeypatch.setattr(store, "PAGE_KEYS", 2)
+
+    async def scenario():
+        async with serving(tmp_path) as cluster:
+            redis = await cluster.redis()
+            await redis.pipeline("SET a 1 EX 100", "SET b 1", "SET c 1 EX 300", "SET gone 1 EX 1")
+            await redis.pipeline("SET kept 1 EX 5", "PERSIST kept", "SELECT 3", "SET a 1")
+            await asyncio.sleep(20)
+            first, second = (await redis("INFO keyspace")).split()[2:]
+            counts, _, average_ms = first.partition(b",avg_ttl=")
+            assert counts == b"db0:keys=4,expires=2" and 179_000 < int(average_ms) <= 180_000
+            assert second == b"db3:keys=1,expires=0,avg_ttl=0"
 
     run(scenario())

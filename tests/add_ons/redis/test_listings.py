@@ -4,7 +4,7 @@ import pytest
 
 from dynamo_ray.add_ons.redis.logic.listings import ListingTrace
 from dynamo_ray.core.membership.ring import Member, claim
-from dynamo_ray.core.messages.ranges import Range, Ranged
+from dynamo_ray.core.messages.ranges import TTLS, Range, Ranged
 from dynamo_ray.core.messages.summaries import KeySummary
 from dynamo_ray.core.scan.ranging import PrefixListing
 
@@ -47,3 +47,12 @@ def test_page_has_the_ballots_of_tombstones_and_leaves_an_uncommitted_value_to_a
     (page,) = listing.on_pages(dict(zip(RING.owners(0), pages, strict=True)))
     assert page.keys == [b"a", b"c"] and listing.with_uncommitted(page).expired == [b"c"]
     assert sorted(listing.ballots_of(page)) == [(b"a", b"1"), (b"b", b"2"), (b"c", b"1")]
+
+
+def test_ttl_of_a_key_is_not_that_of_an_outdated_copy():
+    old, new = KeySummary(b"1", 1, 5).to_bytes(), KeySummary(b"2", 2, 5).to_bytes()
+    listing = PrefixListing(Range(b"", b"", 2, True, TTLS), 2, 0, RING, ())
+    copies = (old, 5000), (new, 0), (new, 0)
+    pages = [Ranged([b"a"], [summary], True, measures=[ms]) for summary, ms in copies]
+    (page,) = listing.on_pages(dict(zip(RING.owners(0), pages, strict=True)))
+    assert listing.measures_of(page.keys) == [0]

@@ -116,9 +116,12 @@ def client(session: Session, words: Words) -> Reply:
             return session.name or None
         case [b"INFO"]:
             return Text(session.description())
-        case [b"LIST"]:
-            session.budget.check_slow()
-            return Text("".join(one.session.description() for one in session.server.connections))
+        case [b"LIST", *_]:
+            return _client_list(session, words[2:])
+        case [b"GETREDIR"]:
+            return -1
+        case [b"TRACKINGINFO"]:
+            return {"flags": ["off"], "redirect": -1, "prefixes": []}
         case [b"SETNAME", _]:
             session.name = _name(words[2])
         case [b"SETINFO", b"LIB-NAME" | b"LIB-VER" as attribute, _]:
@@ -132,3 +135,22 @@ def client(session: Session, words: Words) -> Reply:
         case _:
             raise unknown_subcommand(words, "ID, GETNAME, SETNAME, SETINFO, INFO, LIST or REPLY")
     return OK
+
+
+def _client_list(session: Session, options: Words) -> Text:
+    session.budget.check_slow()
+    clients = {one.session.number: one.session for one in session.server.connections}
+    numbers = list(clients)
+    match [word.upper() for word in options[:3]]:
+        case [] | [b"TYPE", b"NORMAL"]:
+            pass
+        case [b"TYPE", b"MASTER" | b"REPLICA" | b"SLAVE" | b"PUBSUB"]:
+            numbers = []
+        case [b"TYPE", _]:
+            raise CommandError(f"ERR Unknown client type '{text_of(options[1])}'")
+        case [b"ID", _, *_]:
+            numbers = [integer(word, "ERR Invalid client ID") for word in options[1:]]
+        case _:
+            raise CommandError(SYNTAX)
+    found = filter(None, map(clients.get, dict.fromkeys(numbers)))
+    return Text("".join(one.description() for one in found))

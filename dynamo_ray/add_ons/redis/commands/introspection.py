@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
-from dynamo_ray.add_ons.redis.commands.arguments import integer, unknown_subcommand
+from dynamo_ray.add_ons.redis.commands.arguments import SYNTAX, integer, unknown_subcommand
 from dynamo_ray.add_ons.redis.commands.patterns import Pattern
 from dynamo_ray.add_ons.redis.commands.plans import Plan
 from dynamo_ray.add_ons.redis.commands.refusals import unsupported
@@ -18,7 +18,6 @@ from dynamo_ray.core.settings import MIB
 from dynamo_ray.process import runtime
 
 if TYPE_CHECKING:
-    from dynamo_ray.add_ons.redis.server import RedisServer
     from dynamo_ray.add_ons.redis.session import Session
 
 REDIS_VERSION = "7.2.0"  # clients decide by this version which commands and options to use
@@ -43,11 +42,9 @@ def prepare_info(session: Session, words: Words) -> Callable[[], Awaitable[None]
 
 def info(session: Session, words: Words) -> Text:
     """Answer INFO with this coordinator's statistics and the cached key count."""
-    wanted, sections = _wanted(words), _sections(session.server)
+    wanted, sections = _wanted(words), _sections(session)
     if (counts := session.server.key_count.latest) is not None:
-        sections[b"keyspace"] = {
-            f"db{number}": f"keys={counts[number]}" for number in sorted(counts)
-        }
+        sections[b"keyspace"] = {f"db{number}": counts[number] for number in sorted(counts)}
     elif wanted == {b"keyspace"}:
         raise CommandError("ERR the keys have not been counted yet; ask again, or use DBSIZE")
     if wanted & {b"all", b"everything"}:
@@ -64,8 +61,9 @@ def info(session: Session, words: Words) -> Text:
     )
 
 
-def _sections(server: RedisServer) -> dict[bytes, dict[str, Any]]:
-    used = server.used_memory()
+def _sections(session: Session) -> dict[bytes, dict[str, Any]]:
+    server = session.server
+    used, uptime_s = server.used_memory(), int(runtime.monotonic() - server.began)
     return {
         b"server": {
             "redis_version": REDIS_VERSION,
@@ -74,16 +72,22 @@ def _sections(server: RedisServer) -> dict[bytes, dict[str, Any]]:
             "dynamo_ray_version": VERSION,
             "arch_bits": 64,
             "process_id": runtime.process_id(),
-            "uptime_in_seconds": int(runtime.monotonic() - server.began),
+            "tcp_port": session.local_port,
+            "server_time_usec": int(session.wall_s() * 1_000_000),
+            "uptime_in_seconds": uptime_s,
+            "uptime_in_days": uptime_s // 86_400,
         },
         b"clients": {
             "connected_clients": len(server.connections),
             "maxclients": server.max_connections,
             "blocked_clients": 0,
+            "tracking_clients": 0,
         },
         b"memory": {
             "used_memory": used,
             "used_memory_human": f"{used / MIB:.2f}M",
+            "maxmemory": 0,  # only storage nodes have a limit
+            "maxmemory_human": "0B",
             "maxmemory_policy": "noeviction",
         },
         b"persistence": {"loading": 0, "aof_enabled": 1},
@@ -91,9 +95,13 @@ def _sections(server: RedisServer) -> dict[bytes, dict[str, Any]]:
             "total_connections_received": server.accepted,
             "total_commands_processed": server.commands.total(),
             "total_error_replies": server.errors.total(),
+            "rejected_connections": server.disconnects["too_many"],
             "evicted_keys": 0,
+            "pubsub_channels": 0,
+            "pubsub_patterns": 0,
         },
         b"replication": {"role": "master", "connected_slaves": 0},
+        b"modules": {},
         b"commandstats": {f"cmdstat_{name}": f"calls={n}" for name, n in server.commands.items()},
         b"errorstats": {f"errorstat_{code}": f"count={n}" for code, n in server.errors.items()},
         b"cluster": {"cluster_enabled": 0},
@@ -103,6 +111,8 @@ def _sections(server: RedisServer) -> dict[bytes, dict[str, Any]]:
 def memory(session: Session, words: Words) -> Plan:
     """MEMORY USAGE: an estimate of the bytes that a key takes on each of its replicas."""
     match [word.upper() for word in words[1:6]]:
+        case [b"USAGE", _, b"SAMPLES", samples] if integer(samples) < 0:
+            raise CommandError(SYNTAX)
         case [b"USAGE", _] | [b"USAGE", _, b"SAMPLES", _]:
             return Plan([Step(stored_key(session.database, words[2]), _usage, (), False)])
     raise unknown_subcommand(words, "USAGE")
@@ -130,8 +140,10 @@ def config(session: Session, words: Words) -> Reply:
         b"appendonly": b"yes",
         b"databases": b"%d" % DATABASES,
         b"maxclients": b"%d" % session.server.max_connections,
+        b"maxmemory": b"0",
         b"maxmemory-policy": b"noeviction",
         b"notify-keyspace-events": b"",
+        b"port": b"%d" % session.local_port,
         b"proto-max-bulk-len": b"%d" % session.server.settings.limits.value_bytes,
         b"save": b"",
         b"timeout": b"0",

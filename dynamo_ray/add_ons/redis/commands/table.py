@@ -18,6 +18,7 @@ from dynamo_ray.add_ons.redis.commands import (
     transactions,
 )
 from dynamo_ray.add_ons.redis.commands.arguments import integer, unknown_subcommand
+from dynamo_ray.add_ons.redis.commands.patterns import Pattern
 from dynamo_ray.add_ons.redis.commands.plans import Join
 from dynamo_ray.add_ons.redis.logic.budget import MeasuredList
 from dynamo_ray.add_ons.redis.logic.cell import CommandError
@@ -94,6 +95,11 @@ def _command(session: Session, words: Words) -> Reply:
             return len(COMMANDS)
         case [b"LIST"]:
             return _all_names()
+        case [b"LIST", b"FILTERBY", b"PATTERN", pattern]:
+            with session.budget:
+                return list(filter(Pattern(pattern.lower()).matches, map(bytes.lower, COMMANDS)))
+        case [b"LIST", b"FILTERBY", b"MODULE", _]:
+            return []
         case [b"GETKEYS", name, *_]:
             return _keys(COMMANDS.get(name), words[2:])
     # If COMMAND DOCS fails, redis-cli uses its own help texts.
