@@ -22,7 +22,7 @@ def settings(
     target: Target,
     change: Change,
     values: list[str] | None = VALUES,
-    force: bool = flag("Also make a change that weakens a guarantee."),
+    force: bool = flag("Also weaken a guarantee, or set node_memory below the present use."),
     wait: float = WAIT,
     as_json: bool = JSON,
 ) -> None:

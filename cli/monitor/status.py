@@ -151,8 +151,7 @@ def _table(nodes: Sequence[NodeStatus]) -> list[str]:
     heads = [one for one in COLUMNS if one not in unused]
     rows = [[_cell(node, name) for name in heads] for node in nodes]
     spare = ["HOLD", "PID", "ZONE"] if any(node.zone for node in nodes) else ["ZONE", "HOLD", "PID"]
-    spare += ["BYTES", "LOG"] if "LIVE" in heads else []
-    spare += ["EXACT"] if "EXACT" in heads else []
+    spare += [one for one in ("BYTES", "LOG", "EXACT", "DEAD", "LIVE") if one in heads]
     right = [at for at, name in enumerate(heads) if name in NUMBERS]
     return render.table(heads, rows, right, list(map(heads.index, spare)))
 
@@ -183,6 +182,8 @@ COLUMNS: dict[str, Callable[[NodeStatus], str]] = {
     "EXACT": lambda node: _count(
         node.exact.get("live_keys"), node.exact.get("live_keys_estimated")
     ),
+    "MEMORY": lambda node: _memory(node, "used"),
+    "LIMIT": lambda node: _memory(node, "bound") if node.memory.get("bound") else "-",
     "LIVE": lambda node: _memory(node, "live"),
     "DEAD": lambda node: _memory(node, "dead"),
     "LOG": lambda node: render.size(node.log_bytes),
@@ -191,4 +192,4 @@ COLUMNS: dict[str, Callable[[NodeStatus], str]] = {
     "PID": lambda node: str(node.pid),
     "ADDRESS": lambda node: node.address or "-",
 }
-NUMBERS = frozenset({"KEYS", "BYTES", "EXACT", "LIVE", "DEAD", "LOG", "HINTS", "HOLD", "PID"})
+NUMBERS = COLUMNS.keys() - {"NODE", "STATE", "MACHINE", "ZONE", "ADDRESS"}

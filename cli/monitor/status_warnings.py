@@ -31,7 +31,6 @@ def warnings_of(known: Status, copies: dict[int, int]) -> list[str]:
         absence_advice,
         clock_advice,
         grace_advice,
-        room_advice,
         sync_advice,
     )
 
@@ -41,7 +40,8 @@ def warnings_of(known: Status, copies: dict[int, int]) -> list[str]:
             why = SILENT if node.state == "silent" else why_down(known, node)
             remarks.append(f"{node.name} is {node.state}{why and f': {why}'}")
     for node in known.nodes:
-        remarks += _resource_warnings(node, room_advice(known, node))
+        remarks += _resource_warnings(node)
+    remarks += _room_advice(known)
     remarks += _unfinished_work(known)
     remarks += [
         f"{one['name']} {f'is {UNREACHABLE}' if one['state'] == UNREACHABLE else 'does not answer'}"
@@ -149,16 +149,26 @@ def _describe_disk(disk: dict[str, Any]) -> str:
     return f"{what}; its log cannot be written, though there is room: check the disk"
 
 
-def _resource_warnings(node: NodeStatus, how: str) -> Iterator[str]:
+def _room_advice(known: Status) -> Iterator[str]:
+    from dynamo_ray.monitor.advice import room_advice
+
+    short: dict[str, list[str]] = {}
+    for node in known.nodes:
+        if node.memory.get("is_nearly_full"):
+            short.setdefault(room_advice(known, node), []).append(node.name)
+    return (f"to make room on {', '.join(names)}, {how}" for how, names in short.items())
+
+
+def _resource_warnings(node: NodeStatus) -> Iterator[str]:
     if node.state == "read-only" and not node.lost_files:
         yield f"{node.name} takes no writes: {_describe_disk(node.disk)}"
     memory = node.memory
     if memory.get("is_nearly_full"):
         used, limit = render.size(memory["used"]), render.size(memory["bound"])
         text = f"{node.name} has {used} of {limit} of memory in use"
-        advice = f"and nothing is evicted: {how}"
+        advice = "and nothing is evicted"
         if node.state == "full":
-            yield f"{text} and takes no new data: {how}"
+            yield f"{text} and takes no new data"
         elif memory.get("lasts_s") is None:
             yield f"{text}; when it is full it takes no new data, {advice}"
         else:

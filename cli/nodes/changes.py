@@ -30,7 +30,7 @@ WAIT = option(
     min=0.1,
     max=604_800,
 )
-FORCE = flag("Proceed even if fewer than W copies are up.")
+FORCE = flag("Proceed even if fewer than W copies are up, or the nodes lack room.")
 
 
 class TransferBar(render.Progress):
@@ -73,18 +73,20 @@ async def preview_plan(
 ) -> dict[str, Any]:
     """Compute a membership change with `planner`, print the plan, and return it as a dict.
 
-    Raises UnsafeChangeError if the change is unsafe, unless `forced` is true.
+    Raises the errors of `check_safety` if the change is unsafe, unless `forced` is true.
     """
+    from dynamo_ray.admin.status import fields_of
     from dynamo_ray.cluster.changing.node_plans import check_safety
 
     async with connected(target, members_only=True) as connection:
         current = connection.client.session.placement().ring
         status = await connection.status()
-    states = {node.name: node.state for node in status.nodes}
+    states = {node.name: node.own_state for node in status.nodes}
     planned = planner(current, states)
     shown = _plan_as_json(planned, status, states)
     show(shown)
-    check_safety(planned, states, status.w, forced)
+    statuses = {node.name: fields_of(node) | {"state": node.own_state} for node in status.nodes}
+    check_safety(planned, statuses, status.w, forced)
     return shown
 
 

@@ -108,7 +108,8 @@ class LimitCheck:
             raise BackupRefusedError(
                 f"the copies of the backup's keys need over {needed:,} bytes of memory, but the"
                 f" nodes of {self._config.name} have {room:,} for data, so nothing was restored;"
-                " add nodes, or raise --node-memory with `dynamo-ray settings node_memory=SIZE`"
+                " raise --node-memory with `dynamo-ray settings node_memory=SIZE`, or add nodes on"
+                " further machines"
             )
 
     def _refusal(self) -> str:

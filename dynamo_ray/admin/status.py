@@ -99,11 +99,22 @@ class NodeStatus:
     failing_writes: dict[str, str] = field(default_factory=dict)  # the last error, by kind
     unsynced_s: float | None = None  # the age of its oldest acknowledged write without an fsync
     sync_s: float | None = None  # its setting `times.sync_s`
+    log_failed: bool = False  # unlike a node that is only short of disk space, it takes no deletes
+
+    def __setstate__(self, values: list[Any]) -> None:
+        # A pickle of an earlier release lacks the last fields, which then get their defaults.
+        known = dict(zip(self.__dataclass_fields__, values, strict=False))
+        NodeStatus.__init__(self, **known)
 
     @property
     def answers_reads(self) -> bool:
         """Whether the node serves reads, which it does even if its disk or memory is full."""
         return self.state in ("up", UNREACHABLE, *SHORTAGE_STATES.values())
+
+    @property
+    def own_state(self) -> str:
+        """The state without a mere shortage, as in the node's own report: a full node is "up"."""
+        return "up" if self.answers_reads and not self.log_failed else self.state
 
     @property
     def label(self) -> str:
@@ -155,8 +166,7 @@ class Status:
     @property
     def problems(self) -> list[Problem]:
         """The reasons why the cluster is not healthy, each with its `member`, `kind` and `text`."""
-        members = *map(fields_of, self.nodes), *self.coordinators
-        return problems({one["name"]: one for one in members}, getattr(self, "moving", 0), self.n)
+        return problems(statuses_of(self), getattr(self, "moving", 0), self.n)
 
     @property
     def slow_members(self) -> list[SlowMember]:
@@ -193,15 +203,21 @@ class Status:
         return f"<table><caption>{caption}</caption>{''.join(rows)}</table>"
 
     def _summary(self) -> str:
-        up = sum(node.state == "up" for node in self.nodes)
+        up = f"{sum(node.answers_reads for node in self.nodes)} of {len(self.nodes)} nodes up"
+        if full := sum(node.state in SHORTAGE_STATES.values() for node in self.nodes):
+            up += f" ({full} without room)"
         health = "healthy" if self.healthy else "degraded"
-        return f"{health}, {up} of {len(self.nodes)} nodes up, N={self.n} R={self.r} W={self.w}"
+        return f"{health}, {up}, N={self.n} R={self.r} W={self.w}"
+
+
+def statuses_of(status: Status) -> dict[str, dict[str, Any]]:
+    """Return the fields of each node and coordinator, by its name."""
+    return {one["name"]: one for one in (*map(fields_of, status.nodes), *status.coordinators)}
 
 
 def fields_of(node: NodeStatus) -> dict[str, Any]:
     """Return a node's status by field, without the deep copy that `asdict` makes."""
-    names = NodeStatus.__dataclass_fields__  # a pickle of an earlier release lacks some
-    return {name: getattr(node, name) for name in names if hasattr(node, name)}
+    return {name: getattr(node, name) for name in NodeStatus.__dataclass_fields__}
 
 
 def _live_keys(node: NodeStatus) -> str:
@@ -332,10 +348,11 @@ def _node_status(member: Member, own: dict[str, Any] | None, suspecting: int) ->
     if own is None:
         return NodeStatus(name, "down", zone, machine=machine)
     state = own.get("state", "up")
+    memory = own.get("memory", {}) | split_of(own)
+    own = own | {"memory": memory, "log_failed": state == "read-only"}
     if state == "up":
         lacking = SHORTAGE_STATES.get(own.get("lacks", ""), state)
         state = f"suspected by {suspecting}" if suspecting else lacking
-    own = own | {"memory": own.get("memory", {}) | split_of(own)}
     fields = NodeStatus.__dataclass_fields__.keys() - {"name", "state", "zone", "machine"}
     reported = {field: own[field] for field in fields if field in own}
     return NodeStatus(name, state, zone, machine=machine, **reported | _fast_path(own))

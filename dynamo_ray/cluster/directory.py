@@ -67,7 +67,7 @@ class StoredCluster:
     config: ClusterConfig
     secrets: list[bytes]
     is_new: bool  # this call of `start` created the cluster
-    node_memory: str = ""  # "" means the default (server/host.py)
+    node_memory: str = ""  # "" means the default (core/node/memory_limit.py)
     encrypt: str = ""  # "" means no encryption (wire/tls/encryption.py)
     redis_port: int | None = None
     spread: bool = False  # its machines are named by their disks, not by Ray labels

@@ -391,7 +391,7 @@ def _checked(
 ) -> Plan:
     states = {name: one["state"] for name, one in described.items()}
     plan = planner(placement.ring, states)
-    node_plans.check_safety(plan, states, placement.config.settings.w, forced)
+    node_plans.check_safety(plan, described, placement.config.settings.w, forced)
     return plan
 
 
@@ -426,8 +426,9 @@ class NodeChanges:
 
         The cluster keeps serving requests. `moved` is a callback that receives the progress. Raises
         TimeoutError after `timeout_s`; the data then keeps moving in the background. Raises
-        BadRequestError if the name is taken, and UnsafeChangeError if a partition has fewer than W
-        live copies and `force` is false. After an interruption, the same call finishes that node.
+        BadRequestError if the name is taken. Unless `force` is set, it also raises that if the
+        machine has no room, and UnsafeChangeError if a partition has fewer than W live copies.
+        After an interruption, the same call finishes that node.
         """
         check_may_manage()
         force, timeout_s = _checked_arguments(force, timeout_s, moved)
@@ -448,7 +449,8 @@ class NodeChanges:
         `weight` defaults to 0, which moves all its data. The node stays a member, but is then no
         stand-in. Raises TimeoutError after `timeout_s`, and UnsafeChangeError if a
         partition has fewer than W live copies and `force` is false. Raises BadRequestError if too
-        few nodes would keep a weight, and UnavailableError if the node cannot save its weight.
+        few nodes would keep a weight, or without `force` if the others lack room for its data.
+        Raises UnavailableError if the node cannot save its weight.
         """
         check_may_manage()
         force, timeout_s = _checked_arguments(force, timeout_s, moved)
@@ -632,7 +634,8 @@ class NodeChanges:
         """Change settings permanently, using a rolling restart (docs/reference/settings.md).
 
         Pass settings as in `start`. Increasing one also increases those that depend on it. A change
-        that weakens a guarantee needs `force`. After an interruption or an error, repeat the call.
+        that weakens a guarantee needs `force`, and so does a `node_memory` below what a node uses.
+        After an interruption or an error, repeat the call.
         `node_memory` and the limits `repair_bytes` and `transfer_bytes` change without a restart,
         in any state. In an outage, so do the settings that errors advise to change.
 

@@ -113,11 +113,12 @@ class UnsafeChangeError(DynamoError):
     `partitions` lists those partitions. `least` is the number of live replicas required.
     """
 
-    def __init__(self, partitions: Sequence[int], least: int) -> None:
+    def __init__(self, partitions: Sequence[int], least: int, absent: Sequence[str] = ()) -> None:
         some = ", ".join(map(str, partitions[:5])) + (", …" if len(partitions) > 5 else "")
         super().__init__(
-            f"{len(partitions)} partitions ({some}) have fewer than {least} living copies;"
-            " restart their nodes first, or force the change"
+            f"{len(partitions)} partitions ({some}) have fewer than {least} living copies; first"
+            f" bring back {', '.join(absent) or 'their nodes'}, or give up those that are lost for"
+            " good with `dynamo-ray node replace NODE --force`, which can lose writes"
         )
         self.partitions = tuple(partitions)
         self.least = least

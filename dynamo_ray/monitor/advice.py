@@ -18,7 +18,8 @@ MIN_KEPT_BYTES = 16_000_000  # less is not worth a weaker guarantee
 
 def room_advice(status: Status, node: NodeStatus) -> str:
     """Say how to make room on a node that is short of memory."""
-    return how_to_make_room(node.memory, status.absent.nodes, status.name, status.grace_s)
+    machines = [one.machine for one in status.nodes if one.weight]
+    return how_to_make_room(node.memory, machines, status.absent.nodes, status.name, status.grace_s)
 
 
 def tombstones_wait(status: Status) -> bool:

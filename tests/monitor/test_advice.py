@@ -47,15 +47,18 @@ def holding(live: int, dead: int, kept: int) -> NodeStatus:
     ("first", "last", "advice"),
     [
         (holding(95, 5, 5), node("n3"), "delete keys"),
-        (holding(20, 80, 10), node("n3"), "80 % of the data's memory; they leave by themselves"),
-        (holding(20, 80, 0), NodeStatus("n3", "down"), "start or replace n3"),
+        (holding(20, 80, 10), node("n3"), "80 % of the data's memory, and leave by themselves"),
+        (holding(20, 80, 0), NodeStatus("n3", "down"), "so bring back n3"),
         (holding(0, 100, 90), node("n3"), COMMAND),
         (holding(10, 30, 30), node("n3"), f"for 10 days; to remove them sooner, run {COMMAND}"),
     ],
 )
 def test_advice_depends_on_what_takes_the_memory(first, last, advice) -> None:
     for text in said(sample(1, first, node("n2"), last)):
-        assert text.count(advice) == 1 and ("delete keys" in text) == (advice == "delete keys")
+        assert text.count(advice) == 1
+        if first.memory["is_nearly_full"]:
+            assert ("delete keys" in text) == bool(first.memory["live"])
+            assert text.index("node_memory=") < text.index(advice)
 
 
 @pytest.mark.parametrize(
@@ -100,7 +103,7 @@ def test_command_that_loses_data_is_named_only_after_a_long_outage(state, report
 @pytest.mark.parametrize("first", [holding(95, 5, 5), holding(0, 100, 90)])
 def test_advice_in_an_outage_names_only_what_works_then(first) -> None:
     for text in said(sample(1, first, node("n2"), NodeStatus("n3", "down"))):
-        assert "node_memory=" in text and "add nodes" not in text and "grace_s" not in text
+        assert "node_memory=" in text and "node add" not in text and "grace_s" not in text
 
 
 def test_split_includes_exact_keys_and_is_empty_for_a_node_that_does_not_tell() -> None:
@@ -153,7 +156,7 @@ def test_full_cluster_explains_itself_and_resumes_once_its_dead_keys_have_left(
             for batch in range(100):
                 await client.put_many({f"{batch}:{i}": bytes(5000) for i in range(9)}, ttl_s=5)
         for wait_s, advice in (
-            (2, "applied: delete keys .*usage.*, or add"),
+            (2, "applied: raise the limit .*, or delete keys .*usage"),
             (5, "leave by themselves"),
         ):
             await asyncio.sleep(wait_s)

@@ -19,7 +19,7 @@ from ray import cloudpickle
 from dynamo_ray.process.polling import announce_change
 
 FIELDS = (
-    *("state", "problem", "pid", "data_dir", "version", "suspected"),
+    *("state", "problem", "pid", "data_dir", "version", "suspected", "disk"),
     *("handover", "owned", "doubted", "hints", "strays", "erasing", "exact", "memory", "ephemeral"),
 )
 GROWING = "view", "heard", "connected"  # the fields with an entry for each member

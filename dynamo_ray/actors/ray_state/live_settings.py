@@ -15,6 +15,7 @@ from dynamo_ray.process.polling import follow_changes, pauses
 from dynamo_ray.ray_adapter import ray_internals
 
 NAMESPACE = b"dynamo_ray/live_settings"
+MEMORY = "/node_memory"
 _log = logging.getLogger("dynamo_ray.server")
 
 
@@ -25,22 +26,28 @@ class LiveSettings(NamedTuple):
     node_memory: str = ""
 
 
-def write(cluster_id: bytes, live: LiveSettings) -> None:
-    """Publish `live`. The caller must hold the cluster's upgrade lock."""
-    content = {"config": live.config and live.config.to_dict(), "node_memory": live.node_memory}
-    ray_internals.kv_put(cluster_id.hex(), json.dumps(content), namespace=NAMESPACE)
+def write_config(config: ClusterConfig) -> None:
+    """Publish `config`. The caller must hold the cluster's upgrade lock."""
+    ray_internals.kv_put(config.cluster_id.hex(), json.dumps(config.to_dict()), namespace=NAMESPACE)
+
+
+def write_memory(cluster_id: bytes, node_memory: str) -> None:
+    """Publish the limit. It needs no lock, which an upgrade may hold while it waits for room."""
+    ray_internals.kv_put(cluster_id.hex() + MEMORY, node_memory, namespace=NAMESPACE)
 
 
 def read(cluster_id: bytes) -> LiveSettings:
-    if not (text := ray_internals.kv_get(cluster_id.hex(), namespace=NAMESPACE)):
-        return LiveSettings()
-    content = json.loads(text)
-    config = config_from(content["config"]) if content["config"] else None
-    return LiveSettings(config, content["node_memory"])
+    config, memory = (
+        ray_internals.kv_get(cluster_id.hex() + part, namespace=NAMESPACE) for part in ("", MEMORY)
+    )
+    return LiveSettings(
+        config_from(json.loads(config)) if config else None, memory.decode() if memory else ""
+    )
 
 
 def clear(cluster_id: bytes) -> None:
-    ray_internals.kv_del(cluster_id.hex(), namespace=NAMESPACE)
+    for part in ("", MEMORY):
+        ray_internals.kv_del(cluster_id.hex() + part, namespace=NAMESPACE)
 
 
 def follow(

@@ -11,11 +11,13 @@ from functools import lru_cache
 from typing import Any
 
 from dynamo_ray.cluster.arguments import plain_number, short_repr
+from dynamo_ray.core.membership.health import Statuses
 from dynamo_ray.core.membership.machines import MACHINE, zone_from
 from dynamo_ray.core.membership.plan import Plan, plan, plan_rebalance
 from dynamo_ray.core.membership.replacement import crowded_by, possible_spread
 from dynamo_ray.core.membership.ring import Member, Ring
 from dynamo_ray.core.membership.slots import Placement
+from dynamo_ray.core.node.room import plan_objection
 from dynamo_ray.errors import (
     BadRequestError,
     StepFailedError,
@@ -24,7 +26,7 @@ from dynamo_ray.errors import (
 )
 from dynamo_ray.profiles.files import check_name
 
-States = Mapping[str, str]
+States = Mapping[str, str]  # as the nodes report them, so a full node is "up"
 Planner = Callable[[Ring, States], Plan]
 LESS_SPREAD = "after this change, the copies of a key are spread over"
 _STARTING_STATES = ("starting", "recovering")
@@ -79,9 +81,10 @@ def weight_planner(name: str, weight: float) -> Planner:
                 f" node remove {name}`",
             )
         if not _is_responsive(state):
+            lost = "its disk cannot be mended" if state == "read-only" else "it does not come back"
             raise StepFailedError(
-                f"node {name!r} is {state} and cannot hand over its data; if it does not come"
-                f" back, replace it with `dynamo-ray node replace {name}`",
+                f"node {name!r} is {state} and cannot hand over its data; if {lost},"
+                f" replace it with `dynamo-ray node replace {name}`",
             )
 
         members = ring.members
@@ -122,8 +125,9 @@ def replace_planner(old: str, new: Member, forced: bool = False) -> Planner:
         state = states.get(old, "down")
         if not forced and (_is_responsive(state) or state in _STARTING_STATES):
             raise BadRequestError(
-                f"node {old!r} is {state}, and replacing a live node can lose data; drain or"
-                " remove it instead, or force the change (--force, or force=True)"
+                f"node {old!r} is {state}, and replacing a live node can lose data; instead add"
+                f" a node and run `dynamo-ray node remove {old}`, or force the change (--force, or"
+                " force=True)"
             )
         member = replace(new, weight=known.weight)
         change = _validated(lambda: plan(ring, replaced={old: member}))
@@ -190,18 +194,27 @@ def zone_notice(change: Plan) -> str:
     )
 
 
-def check_safety(change: Plan, states: States, least: int, forced: bool) -> None:
-    """Raise UnsafeChangeError if `change` moves a partition with fewer than `least` live copies.
+def check_safety(change: Plan, statuses: Statuses, least: int, forced: bool) -> None:
+    """Raise an error if `change` is unsafe for nodes with these statuses, unless it is `forced`.
 
-    `forced` turns the check off.
+    That is UnsafeChangeError if it moves a partition with fewer than `least` live copies, and
+    BadRequestError if the nodes lack the memory or disk space for it.
     """
-    under_replicated = change.under_replicated(live_nodes(change.before, states), least)
-    if under_replicated and not forced:
-        raise UnsafeChangeError(under_replicated, least)
+    if forced:
+        return
+    ring = change.before
+    live = live_nodes(ring, {name: one["state"] for name, one in statuses.items()})
+    if partitions := change.under_replicated(live, least):
+        absent = {node for one in partitions for node in ring.owners(one)}.difference(live)
+        names = sorted(one.name for one in ring.members if one.node in absent)
+        raise UnsafeChangeError(partitions, least, names)
+    if why := plan_objection(change, statuses):
+        raise BadRequestError(why)
 
 
 def live_nodes(ring: Ring, states: States) -> list[bytes]:
-    return [member.node for member in ring.members if states.get(member.name) == "up"]
+    """Return the nodes that serve their copies, which they do even if they cannot write."""
+    return [one.node for one in ring.members if states.get(one.name) in ("up", "read-only")]
 
 
 def member_of(ring: Ring, name: str) -> Member:

@@ -28,6 +28,7 @@ from dynamo_ray.cluster.directory import (
 from dynamo_ray.cluster.starting.start_arguments import check_memory
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.rolling import GONE, INTERRUPTED, group_limit, outage_of
+from dynamo_ray.core.node.room import limit_objection
 from dynamo_ray.core.release import OWN
 from dynamo_ray.core.setting_changes import (
     NODE_MEMORY,
@@ -106,8 +107,11 @@ def change(
     if NODE_MEMORY in given:
         check_memory(memory := given[NODE_MEMORY])
         rest = {name: one for name, one in given.items() if name != NODE_MEMORY}
-        plan = change(cluster, rest, force, dry_run, wait_s) if rest else Restart((), {}, 0, ())
-        return replace(plan, changes=plan.changes | _change_memory(cluster, memory, dry_run))
+        plan = change(cluster, rest, force, True, wait_s) if rest else Restart((), {}, 0, ())
+        changes, risks = _change_memory(cluster, memory, force, dry_run)
+        if rest and not dry_run:  # second, because restarts wait until the nodes have room
+            plan = change(cluster, rest, force, dry_run, wait_s)
+        return replace(plan, changes=plan.changes | changes, risks=plan.risks + risks)
     rates = rate_limits_of(given)
     if rates and rates == flat(given):
         return Restart((), _change_rate_limits(cluster, rates, dry_run), 0, ())
@@ -138,8 +142,7 @@ def _change_in_place(observed: ObservedCluster, config: ClusterConfig) -> None:
     # An absent member may have the next revision, from a change that was interrupted.
     config = replace(config, revision=config.revision + 1)
     _save(observed, keep_config, config)
-    live = live_settings.read(config.cluster_id)
-    live_settings.write(config.cluster_id, live._replace(config=config))
+    live_settings.write_config(config)
     actors.fleet.announcing.announce_settings(config.name)
     up = [one for one in observed.members if one.state == "up"]
     deadline = time.monotonic() + ADOPT_S
@@ -152,21 +155,27 @@ def _change_in_place(observed: ObservedCluster, config: ClusterConfig) -> None:
     time.sleep(upgrading.DETECT_S)  # until connected clients have fetched the new settings
 
 
-def _change_memory(cluster: str, memory: str, dry_run: bool) -> dict[str, tuple[Any, Any]]:
-    """Change the nodes' memory limit in any state, and return its old and new value."""
+def _change_memory(
+    cluster: str, memory: str, force: bool, dry_run: bool
+) -> tuple[dict[str, tuple[Any, Any]], tuple[str, ...]]:
+    """Change the nodes' memory limit in any state. Return its old and new value, and the risks."""
     if not memory:
         raise SettingsError(f"{NODE_MEMORY} is empty; give a size or a share, like 2GB or 50%")
     observed = actors.rolling_restart.observe(cluster)
-    _check_release(observed)
+    if (risk := limit_objection(observed.described, memory)) and not force:
+        raise SettingsError(
+            f"{risk}; give a higher limit, or delete keys first, or to accept that, add --force"
+            " (force=True)"
+        )
     cluster_id = observed.place.config.cluster_id
     before = live_settings.read(cluster_id).node_memory or observed.place.node_memory
     if not dry_run:
-        with actors.rolling_restart.upgrade_lock(cluster):
-            _save(observed, keep_node_memory, cluster_id, memory)
-            live = live_settings.read(cluster_id)
-            live_settings.write(cluster_id, live._replace(node_memory=memory))
+        _save(observed, keep_node_memory, cluster_id, memory)
+        live_settings.write_memory(cluster_id, memory)
+        note("changed", NODE_MEMORY)
         actors.fleet.announcing.announce_settings(cluster)
-    return {} if memory == before else {NODE_MEMORY: (before or "default", memory)}
+    changes = {} if memory == before else {NODE_MEMORY: (before or "default", memory)}
+    return changes, (risk,) if risk else ()
 
 
 def _save(observed: ObservedCluster, keep: Callable[..., bool], *values: Any) -> None:

@@ -24,6 +24,7 @@ from dynamo_ray.core.membership.rolling import (
     MemberState,
     blocking_problems,
     failures,
+    lasting_problems,
     must_await_clients,
     release_name,
     restart_group,
@@ -194,6 +195,7 @@ class Rollout:
         self._forced: set[str] = set()  # members to restart even if they are up to date
         self._done = 0
         self._proven: set[str] = set()  # the roles of the members that have come back
+        self._lasting: set[tuple[str, str]] = set()  # the outages from before the first restart
 
     def run(self, forced: Collection[str]) -> None:
         self._forced = set(forced)
@@ -260,6 +262,11 @@ class Rollout:
             waiting = _turns(observed.members, self._encrypt, also)
             found = _blockers(observed)
             reasons = [one.text for one in found]
+            if not self._done:
+                self._lasting = lasting_problems(found, waiting)
+            elif not waiting and not observed.substitute:
+                if self._lasting & lasting_problems(found, ()):
+                    return observed, (), ()  # all are back, and waiting would bring no health
             if not reasons or any(one.state in INTERRUPTED for one in observed.members):
                 return observed, waiting, _group(observed, waiting, self._proven)
             if wait.is_over(found, time.monotonic()):
@@ -269,6 +276,8 @@ class Rollout:
                 why = "; ".join(reasons)
                 if not self._done:
                     why = f"no member may be stopped now: {why}; fix that, and try again"
+                    if any(one.kind in ("memory", "disk") for one in found):
+                        why += " (`dynamo-ray status` says how to make room)"
                     raise StepFailedError(why, len(observed.members))
                 raise TimeoutError(
                     f"the {self._task} stopped because cluster {self._cluster!r} is still"

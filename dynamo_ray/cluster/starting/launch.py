@@ -25,6 +25,8 @@ from dynamo_ray.core.membership.health import WORK, problems
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import with_leave_records
+from dynamo_ray.core.node.memory_limit import SHARE
+from dynamo_ray.core.node.room import limit_objection
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import DynamoError, parts_of
 from dynamo_ray.profiles import files
@@ -197,6 +199,7 @@ def start_members(
         if not names and stored.machines:
             pool_setting.set_automatic(config.cluster_id, True)
         fleet.announcing.send_view([*up.values(), *coordinators], view)
+        _check_memory_limit(stored, up)
         directory.save_defaults(stored)
         if stored.machines:
             saved = directory.saved_in(folder)
@@ -216,6 +219,16 @@ def start_members(
     return Cluster(
         config, place.addresses, place.token, str(folder), place.node_memory, place.encrypt
     )
+
+
+def _check_memory_limit(stored: StoredCluster, nodes: dict[str, Any]) -> None:
+    """Raise SettingsError if this start has lowered the limit below what the loaded nodes use."""
+    saved = directory.read_stored(stored.folder)
+    if saved is None or saved.node_memory == stored.node_memory:
+        return
+    statuses = fleet.polling.describe(nodes, fleet.timeouts.CALL_S)
+    if why := limit_objection(statuses, stored.node_memory, saved.node_memory or SHARE):
+        raise SettingsError(f"{why}; give a higher limit, or omit the option to keep the old one")
 
 
 def _wait_until_healthy(cluster: str, limit_s: float) -> None:

@@ -155,23 +155,24 @@ def _sort_key(role: str, name: str) -> tuple[bool, int, str]:
 def blocking_problems(statuses: Statuses, moving: int, n: int = 0) -> list[Problem]:
     """Return the cluster's `problems`, without those that only a restart can cure."""
     full = {name for name, one in statuses.items() if _is_full_of_dead_keys(one)}
-
-    def needs_restart(problem: Problem) -> bool:
-        if full and problem.kind in ("behind", "unhealed"):  # a full node may refuse what it lacks
-            status = statuses[problem.member]
-            peers = status.get("behind_with", ()) if problem.kind == "behind" else ()
-            is_stuck = status.get("progress", {}).get(problem.kind, {}).get("is_stuck", False)
-            return bool(is_stuck) and (problem.member in full or full.issuperset(peers))
-        if problem.kind == "skipped":
-            return full.issuperset(statuses[problem.member]["skipped"])
-        return problem.kind == "memory" and problem.member in full
-
-    found = [one for one in problems(statuses, moving, n) if not needs_restart(one)]
+    found = [one for one in problems(statuses, moving, n) if not awaits_room(one, statuses, full)]
     return found + [
         Problem(name, "busy", f"{name} is too busy to report which release it runs")
         for name, one in statuses.items()
         if one["state"] == "up" and not one.get("runs", True)
     ]
+
+
+def awaits_room(problem: Problem, statuses: Statuses, full: set[str]) -> bool:
+    """Return whether `problem` lasts only because the nodes `full` have no memory left."""
+    if full and problem.kind in ("behind", "unhealed"):  # a full node may refuse what it lacks
+        status = statuses[problem.member]
+        peers = status.get("behind_with", ()) if problem.kind == "behind" else ()
+        is_stuck = status.get("progress", {}).get(problem.kind, {}).get("is_stuck", False)
+        return bool(is_stuck) and (problem.member in full or full.issuperset(peers))
+    if problem.kind == "skipped":
+        return full.issuperset(statuses[problem.member]["skipped"])
+    return problem.kind == "memory" and problem.member in full
 
 
 def outage_of(statuses: Statuses, lost: Collection[str], at_once: int = 1) -> list[str]:
@@ -188,6 +189,15 @@ def outage_of(statuses: Statuses, lost: Collection[str], at_once: int = 1) -> li
         for one in problems(statuses)
         if one.kind in ("state", "link", "memory", "disk", *DECAY) and one.member not in resumed
     ]
+
+
+def lasting_problems(found: Iterable[Problem], waiting: Collection[str]) -> set[tuple[str, str]]:
+    """Return the member and kind of each outage in `found` that restarting `waiting` cannot end."""
+    return {
+        (one.member, one.kind)
+        for one in found
+        if one.kind in ("memory", "disk") or (one.kind == "state" and one.member not in waiting)
+    }
 
 
 def restart_blockers(statuses: Statuses, moving: int, n: int = 0) -> Iterator[str]:

@@ -46,7 +46,7 @@ def _disks(nodes: Statuses) -> Iterator[SlowMember]:
                 name,
                 "disk",
                 f"{name} is slow because of its disk: an fsync takes {_beside(own, usual)}; check"
-                " that disk and what else writes to it, or replace the node",
+                " that disk and what else writes to it, or add a node and remove this one",
             )
 
 

@@ -8,6 +8,7 @@ from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.node.dead_data import how_to_make_room, split_of
 from dynamo_ray.core.node.memory import estimate_memory
+from dynamo_ray.core.node.memory_limit import MemoryLimit
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.node.space import DiskSpace
 from dynamo_ray.core.node.trend import Trend
@@ -32,6 +33,7 @@ class Capacity:
         self._admission = node.admission
         self._trend = Trend()
         self._sampled_s = 0.0
+        self._figures: dict[str, Any] = {}  # from which others foresee the effect of a change
         self._next_advice_s = 0.0
 
     @property
@@ -43,12 +45,14 @@ class Capacity:
         """The resource that the node lacks: "disk", "memory" or ""."""
         return self._admission.shortage
 
-    def on_memory(self, now_s: float, own: int, resident: int, bound: int) -> int:
-        """Take the sizes of the empty process, the whole one and its limit. Return its estimate."""
+    def on_memory(self, now_s: float, resident: int, limit: MemoryLimit, nodes: int) -> int:
+        """Take the process's size, and the limit that `nodes` nodes share. Return its estimate."""
         memory = self._admission.memory
-        estimate = estimate_memory(self._node.replica, self._node.exact) + own
+        data = estimate_memory(self._node.replica, self._node.exact)
+        self._figures = {**limit.status(), "nodes": nodes, "data": data}
+        estimate = data + limit.own
         hints = self._node.replica.hints
-        memory.on_sample(estimate, resident, bound, hints.memory)
+        memory.on_sample(estimate, resident, limit.bound(nodes), hints.memory)
         hints.limit_memory(memory.max_hinted)
         self._node.replica.puts.limit(memory.max_put_ids)
         self._sampled_s = now_s
@@ -71,8 +75,13 @@ class Capacity:
             self._next_advice_s = now_s + ADVICE_EVERY_S
             status = get_status()
             config, down = placement.config, absence_of(placement, status["suspected"]).nodes
-            grace_s = config.settings.times.grace_s
-            memory.advice = how_to_make_room(split_of(status), down, config.name, grace_s)
+            memory.advice = how_to_make_room(
+                status["memory"] | split_of(status),
+                [one.machine for one in placement.ring.members if one.weight],
+                down,
+                config.name,
+                config.settings.times.grace_s,
+            )
 
     def status(self) -> dict[str, Any]:
         memory = self._admission.memory
@@ -88,6 +97,7 @@ class Capacity:
                 "bound": memory.bound,
                 "is_nearly_full": memory.is_nearly_full,
                 "lasts_s": None if time_left_s is None or not memory.bound else round(time_left_s),
+                **self._figures,
             },
             "disk": disk,
         }

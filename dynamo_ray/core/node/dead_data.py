@@ -6,6 +6,8 @@ Dead data is the deleted and expired keys that the node has not removed yet.
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from dynamo_ray.core.node.memory_limit import ROOM_RATIO, limit_in
+
 # From this share of the data, removing the dead part is worth waiting for.
 NOTABLE_SHARE = 0.1
 SHORT_GRACES_S = 3600, 300
@@ -29,25 +31,57 @@ def split_of(status: Mapping[str, Any]) -> dict[str, int]:
 
 
 def how_to_make_room(
-    split: Mapping[str, int], down: Sequence[str], cluster: str, grace_s: float
+    memory: Mapping[str, Any],
+    machines: Sequence[str],
+    down: Sequence[str],
+    cluster: str,
+    grace_s: float,
 ) -> str:
-    """Return advice for a node that is short of memory. `down` names the nodes that are down."""
-    dead = split.get("dead", 0)
-    share = dead / max(1, dead + split.get("live", 0))
-    more_memory = f"raise the limit with `dynamo-ray settings -c {cluster} node_memory=SIZE`"
+    """Return the remedies that work now for a node that is short of memory, the safe ones first.
+
+    `memory` is the node's status of that name, with its `split_of`. `machines` has the machine of
+    each node that is not drained, and `down` names the nodes that are down.
+    """
+    dead = memory.get("dead", 0)
+    share = dead / max(1, dead + memory.get("live", 0))
+    remedies = []
+    if higher := limit_in(memory).higher(memory.get("nodes", 1), memory.get("used", 0)):
+        command = f"dynamo-ray settings -c {cluster} node_memory={higher}"
+        remedies.append(f"raise the limit with `{command}`")
+    # A new node would wait for its share of the absent nodes' partitions.
+    if not down and (nodes := _nodes_to_add(memory, machines)):
+        remedies.append(f"add {nodes} with `dynamo-ray node add -c {cluster}`")
+    if share <= 1 - NOTABLE_SHARE:
+        usage = f"dynamo-ray usage -c {cluster}"
+        remedies.append(f"delete keys (`{usage}` shows which take the memory)")
+    if not higher:
+        remedies.append("give the machine more memory")
+    usual = ", or ".join(remedies)
     if share < NOTABLE_SHARE:
-        # A new node would wait for its share of the absent nodes' partitions.
-        delete = "delete keys (`dynamo-ray usage` shows which take the memory)"
-        return f"{delete}, or {'add nodes, or ' * (not down)}{more_memory}"
-    advice = "they leave by themselves within minutes"
+        return usual
+    cause = f"deleted and expired keys take {100 * share:.0f} % of the data's memory"
     if down:  # a shorter grace period would remove nothing
-        advice = (
-            f"deleted ones stay until all nodes are up, so start or replace {', '.join(down)}, or"
-            f" {more_memory}"
-        )
-    elif 2 * split["kept_for_backups"] > dead and (shorter := how_to_shorten(cluster, grace_s)):
-        advice = f"most are kept for backups, so {shorter}"
-    return f"deleted and expired keys take {100 * share:.0f} % of the data's memory; {advice}"
+        stay = f"deleted ones stay until all nodes are up, so bring back {', '.join(down)}"
+        return f"{usual}; {cause}, and {stay}"
+    if 2 * memory["kept_for_backups"] > dead and (shorter := how_to_shorten(cluster, grace_s)):
+        return f"{usual}; {cause}, and most are kept for backups, so as a last resort {shorter}"
+    return f"{usual}; {cause}, and leave by themselves within minutes"
+
+
+def _nodes_to_add(memory: Mapping[str, Any], machines: Sequence[str]) -> str:
+    """Return how many more nodes would give this one room, and where, or "" if none would."""
+    count, used, data = len(machines), memory.get("used", 0), memory.get("data", 0)
+    room = ROOM_RATIO * memory.get("bound", 0)
+    enough = (
+        more for more in range(1, 2 * count + 1) if used - data * more / (count + more) < room
+    )
+    if not (more := next(enough, 0)):
+        return ""
+    if any(machines):  # a node beside another relieves only that one, as copies stay apart
+        return "a node on a further machine" if more == 1 else f"{more} nodes on further machines"
+    if not limit_in(memory).has_place_for(more, memory.get("nodes", 1)):
+        return ""
+    return "a node" if more == 1 else f"{more} nodes, each"
 
 
 def how_to_shorten(cluster: str, grace_s: float) -> str:

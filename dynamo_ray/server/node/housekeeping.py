@@ -79,7 +79,7 @@ class Housekeeping:
         for one in self._schedulers:
             one.turn = Turn.of(self._member.me, self._member.ring)
         taken = resident()
-        count = self._capacity.on_memory(now_s, self._budget.own, taken, self._budget.bound(shares))
+        count = self._capacity.on_memory(now_s, taken, self._budget, shares)
         self._trimmer.on_sample(now_s, count, taken)
         held = self._contents.snapshot_bytes()
         exact = self._registers.measure(nodes, held)

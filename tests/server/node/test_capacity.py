@@ -9,11 +9,12 @@ from typing import Any
 
 import pytest
 
+from dynamo_ray.core.node.memory_limit import MIN_DATA_BYTES
 from dynamo_ray.core.settings import MIB, Settings
 from dynamo_ray.errors import BatchError, ClusterFullError, UnavailableError
 from dynamo_ray.process import memory
 from dynamo_ray.server import host
-from dynamo_ray.server.host import ENVIRONMENT, MIN_DATA_BYTES, MemoryBudget
+from dynamo_ray.server.host import ENVIRONMENT, MemoryBudget
 from dynamo_ray.server.node import housekeeping, recovery_memory
 from dynamo_ray.sim.virtual import patching
 from dynamo_ray.storage import recovery

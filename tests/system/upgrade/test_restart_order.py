@@ -378,3 +378,21 @@ def test_one_member_that_is_two_releases_behind_refuses_the_upgrade(fake):
     with pytest.raises(OtherReleaseError, match=rf"0\.0\.7 .* {VERSION}.*`dynamo-ray stop`"):
         upgrading.upgrade("carts", dry_run=False, timeout_s=5)
     assert fake.done == []
+
+
+@pytest.mark.parametrize("outage", [{"lacks": "memory"}, {"lacks": "disk"}, {"state": "down"}])
+def test_restart_that_brings_a_node_back_does_not_wait_out_another_outage(
+    fake: FakeCluster, monkeypatch: pytest.MonkeyPatch, outage: dict[str, str]
+) -> None:
+    def observe(cluster: str) -> ObservedCluster:
+        seen = fake.observe(cluster)
+        seen.described["n1"] |= outage
+        return seen
+
+    monkeypatch.setattr(rolling_restart, "observe", observe)
+    for name, one in fake.found.items():
+        state = GONE if name == "n2" else "up"
+        fake.found[name] = replace(one, state=state, runs=VERSION, level=PROTOCOL)
+    fake.is_taken = True
+    upgrading.Rollout("carts", 1.0, task="restart").run(["n2"])
+    assert fake.done == ["n2"]
