@@ -22,11 +22,13 @@ if TYPE_CHECKING:
 SHOWN_S, MIN_SHOWN_S, LATE_S = 120.0, 30.0, 2.0
 BLOCKS = "▁▂▃▄▅▆▇█"
 SIGNS = {"good": ("●", "green"), "heals": ("◆", "cyan"), "warn": ("▲", "yellow")}
+SIGNS["unknown"] = ("?", "yellow")
 TROUBLE = ("✖", "red")
 UP, GONE = ("━", "dim"), (" ", "")
 TRACKS = {"up": UP, "left": GONE, "removed": GONE, "down": ("╳", "red"), "silent": ("╳", "red")}
+TRACKS["unknown"] = ("?", "dim")
 OTHER = ("╱", "yellow")
-STATE_LABELS = {"recovering": "reads back"}
+STATE_LABELS = {"recovering": "reads back", "unreachable": "cut off"}
 LEVELS = {"bad": "red", "good": "green", "": ""}
 # Replacements for terminals that show only ASCII.
 ASCII = str.maketrans(BLOCKS, "._-=+*%#") | str.maketrans("●◆▲✖━╳╱–…", "*+!x-X/-~")
@@ -35,7 +37,6 @@ AXIS = 32
 UNKNOWN = "–"
 
 Columns = Mapping[str, Sequence[float | None]]
-Runs = Mapping[str, Sequence["StatePeriod"]]
 StyledText = tuple[str, str]
 
 
@@ -62,12 +63,13 @@ def latency(seconds: float) -> str:
 
 TABLE_COLUMNS = (
     TableColumn("REQ/S", 7, "rate"),
-    TableColumn("99 %", 7, "p99_s", latency),
+    TableColumn("P99", 7, "p99_s", latency),
     TableColumn("BUSY", 5, "busy", "{:.0%}".format),
     TableColumn("KEYS", 10, "keys"),
+    TableColumn("EXACT", 7, "exact_keys"),
     TableColumn("MEMORY", 6, "memory", "{:.0%}".format),
     TableColumn("DATA", 8, "bytes", size),
-    TableColumn("KEPT", 7, "hints"),
+    TableColumn("HINTS", 7, "hints"),
     TableColumn("FSYNC", 7, "fsync_s", latency),
     TableColumn("DISK", 5, "disk", "{:.0%}".format),
     TableColumn("DEAD", 8, "dead", size),
@@ -111,7 +113,6 @@ class Axis(NamedTuple):
 def render_screen(
     summary: Summary,
     columns: Columns,
-    runs: Runs,
     width: int,
     height: float = math.inf,
     ascii_only: bool = False,
@@ -136,7 +137,7 @@ def render_screen(
     heals = [*_heals(summary)][:3]
     free_lines = height - len(top) - 1 - len(heals) - min(len(events), 3) - 2
     rows = _visible_members(summary.members, max(2, free_lines))
-    members = [_member(row, runs, axis, cells, name_width) for row in rows]
+    members = [_member(row, summary.runs[row.name], axis, cells, name_width) for row in rows]
     if rest := len(summary.members) - len(rows):
         members.append([(f"and {rest} more", "dim")])
     below = [*heals, *events]
@@ -167,6 +168,13 @@ def _head(summary: Summary, width: int) -> Iterator[list[StyledText]]:
         yield [(f"  {line}", f"bold {colour}")]
     for line in wrap(summary.health.more, max(20, width - 2)):
         yield [(f"  {line}", "")]
+    if totals := summary.totals:
+        counts = [f"{totals.nodes_up} of {pluralize(totals.nodes, 'node')} up"]
+        if totals.keys is not None:
+            about = "~" * totals.is_estimate
+            counts.append(about + pluralize(totals.keys, "key"))
+            counts += [f"{about}{totals.exact_keys:,} of them exact"] * bool(totals.exact_keys)
+        yield [(f"  {', '.join(counts)}", "")]
 
 
 def _graphs(
@@ -177,15 +185,20 @@ def _graphs(
     now = summary.now
     rate = UNKNOWN if now.reads is None else f"{now.reads + (now.writes or 0):,.0f}/s"
     p99 = UNKNOWN if now.p99_s is None else latency(now.p99_s)
+    if now.at_nodes is not None:
+        drawn = _sparkline(axis.spread(columns, "at_nodes", fmean), 0.0)
+        what, number = "requests at the nodes", f"{now.at_nodes:,.0f}/s"
+        yield [(what, ""), (number.rjust(used - len(what)), "bold"), (f"  {drawn}", "blue")]
     for what, number, drawn, style in (
-        ("requests", rate, _sparkline(sums, 0.0), "blue"),
-        ("99 % within", p99, _sparkline(_logs(axis.spread(columns, "p99_s", max))), "magenta"),
+        ("attempts at coordinators", rate, _sparkline(sums, 0.0), "blue"),
+        ("latency p99", p99, _sparkline(_logs(axis.spread(columns, "p99_s", max))), "magenta"),
     ):
         yield [(what, ""), (number.rjust(used - len(what)), "bold"), (f"  {drawn}", style)]
     failed = axis.spread(columns, "failed", max)
     if any(failed):
         drawn = _sparkline([number or None for number in failed], 0.0)
-        yield [("failed", ""), (f"{now.failed:,}".rjust(used - 6), "bold"), (f"  {drawn}", "red")]
+        what, number = "failed, last minute", UNKNOWN if now.reads is None else f"{now.failed:,}"
+        yield [(what, ""), (number.rjust(used - len(what)), "bold"), (f"  {drawn}", "red")]
     if redis := summary.redis:
         what = f"Redis, {pluralize(redis.connections, 'connection')}"
         rate = UNKNOWN if redis.rate is None else f"{redis.rate:,.0f}/s"
@@ -218,7 +231,11 @@ def _visible_members(members: Sequence[MemberRow], height: float) -> list[Member
 
 
 def _member(
-    row: MemberRow, runs: Runs, axis: Axis, cells: Sequence[TableColumn], name_width: int
+    row: MemberRow,
+    runs: Sequence[StatePeriod],
+    axis: Axis,
+    cells: Sequence[TableColumn],
+    name_width: int,
 ) -> list[StyledText]:
     state = row.state.partition(" ")[0]
     colour = "green" if state == "up" else TRACKS.get(state, OTHER)[1]
@@ -227,7 +244,7 @@ def _member(
     for cell in cells:
         style = "bold yellow" if cell.field in row.odd else ""
         line.append((f"  {cell.render(row):>{cell.width}}", style))
-    return [*line, ("  ", ""), *_track(runs.get(row.name, ()), axis)]
+    return [*line, ("  ", ""), *_track(runs, axis)]
 
 
 def _track(runs: Sequence[StatePeriod], axis: Axis) -> list[StyledText]:

@@ -65,31 +65,40 @@ async def _monitor(collector: Collector, history: History) -> None:
         polling.cancel()
 
 
-async def _poll(collector: Collector, history: History, draw: Callable[[], None]) -> None:
+async def _poll(collector: Collector, history: History, draw: Callable[[str], None]) -> None:
     loop, missed = asyncio.get_running_loop(), 0
     while True:
         begun = loop.time()
         try:
             history.add(await collector.poll())
-            missed = 0
-        except ClusterNotFoundError:
+            missed, problem = 0, ""
+        except ClusterNotFoundError as error:
             if (missed := missed + 1) > MAX_MISSED:
                 raise
-        draw()
+            problem = str(error)
+        draw(problem)
         await asyncio.sleep(max(0.0, begun + INTERVAL_S - loop.time()))
 
 
 @contextmanager
 def _full_screen(
     console: Console, history: History, ended: asyncio.Event
-) -> Iterator[Callable[[], None]]:
+) -> Iterator[Callable[[str], None]]:
     from rich.live import Live
     from rich.text import Text
 
     live, loop = Live(console=console, screen=True, auto_refresh=False), asyncio.get_running_loop()
 
+    problem = ""  # why the last poll failed
+
+    def update(found: str) -> None:
+        nonlocal problem
+        problem = found
+        draw()
+
     def draw() -> None:
-        lines = _render(history, console.width, console.height, console.options.ascii_only)
+        size = console.width, console.height
+        lines = _render(history, *size, console.options.ascii_only, problem)
         live.update(Text("\n").join(lines or [Text("Asking the members …")]), refresh=True)
 
     def take_terminal() -> None:
@@ -108,7 +117,7 @@ def _full_screen(
         loop.add_signal_handler(signal.SIGWINCH, draw)
         loop.add_signal_handler(signal.SIGTSTP, suspend)
         take_terminal()
-        yield draw
+        yield update
 
 
 @contextmanager
@@ -134,9 +143,13 @@ def _keyboard(ended: asyncio.Event) -> Iterator[None]:
 
 
 def _render(
-    history: History, width: int, height: float = math.inf, ascii_only: bool = False
+    history: History,
+    width: int,
+    height: float = math.inf,
+    ascii_only: bool = False,
+    problem: str = "",
 ) -> list[Text]:
-    from dynamo_ray.monitor.summary import chart_series, summary_of
+    from dynamo_ray.monitor.summary import chart_series, outdated, summary_of
 
     from .screen import SHOWN_S, render_screen
 
@@ -144,4 +157,5 @@ def _render(
     if summary is None:
         return []
     columns = chart_series(history, summary.at - SHOWN_S)
-    return render_screen(summary, columns, history.runs, width, height, ascii_only)
+    shown = outdated(summary, f"The last poll failed: {problem}.") if problem else summary
+    return render_screen(shown, columns, width, height, ascii_only)

@@ -13,6 +13,7 @@ from typing import Any
 from dynamo_ray.admin.status import (
     RELAYED,
     REQUEST_S,
+    UNREACHABLE,
     connect_to,
     is_listening,
     members_in,
@@ -145,6 +146,7 @@ class _MemberConnection:
         self._querying: asyncio.Task[StatusReply] | None = None
         self._is_listening = True  # whether the member's port is believed to accept connections
         self._hangs = False
+        self._is_dropped = False  # the last attempt to connect was not even refused
 
     def query(self) -> asyncio.Task[StatusReply]:
         if self._querying is None or self._querying.done():
@@ -154,7 +156,10 @@ class _MemberConnection:
     def answer(self) -> StatusReply:
         if self._querying is not None and self._querying.done():
             return self._querying.result()
-        return silent_status(self._record) if self._is_listening or self.is_relayed else None
+        silent = silent_status(self._record)
+        if self._is_listening or self.is_relayed:
+            return silent
+        return silent | {"state": UNREACHABLE} if self._is_dropped else None
 
     def close(self) -> None:
         for task in filter(None, (self._querying, self._direct)):
@@ -207,9 +212,10 @@ class _MemberConnection:
             is_late = loop.time() - began > 0.9 * REQUEST_S
             # Once its backlog is full, a hung process neither accepts nor refuses connections.
             self._hangs = is_late and (self._hangs or await is_listening(self._record))
-            self._is_listening = self._hangs
+            self._is_listening, self._is_dropped = self._hangs, is_late
             return False
         self._is_listening, self._hangs, self.problem = True, False, None
+        self._is_dropped = False
         return True
 
     def _disconnect(self) -> None:

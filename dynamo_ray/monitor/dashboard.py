@@ -78,15 +78,15 @@ _CLIENTS = (
     Panel(
         "Request latency (p50 and p99)",
         {
-            "{{op}} 50 %": _quantile(0.5, "dynamo_request_seconds", "op"),
-            "{{op}} 99 %": _quantile(0.99, "dynamo_request_seconds", "op"),
+            "{{op}} p50": _quantile(0.5, "dynamo_request_seconds", "op"),
+            "{{op}} p99": _quantile(0.99, "dynamo_request_seconds", "op"),
         },
         "s",
         "Measured at the coordinator, so it excludes the network to the client.",
     ),
     Panel(
         "Request latency by storage node (p99)",
-        {"{{member}} 99 %": _quantile(0.99, "dynamo_node_request_seconds", "member")},
+        {"{{member}} p99": _quantile(0.99, "dynamo_node_request_seconds", "member")},
         "s",
         "If one node is far above the others, that node or its disk is slow.",
     ),

@@ -5,20 +5,18 @@ process had exited. If it returns with the same pid, it was only unreachable. So
 always recomputed from the whole history, and the text of a past event may become more precise.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
 from math import inf
 from typing import NamedTuple
 
 from dynamo_ray.monitor.formatting import duration, join_names, pluralize
-from dynamo_ray.monitor.history import History, StatePeriod
+from dynamo_ray.monitor.history import UNWATCHED, History, StatePeriod
+from dynamo_ray.monitor.states import GONE, LATE, UNREACHABLE, is_away, runs_in
 
-AWAY = ("down", "recovering", "silent")
-GONE = ("left", "removed")
-# Members on a busy machine are often briefly late, so these states count only after LATE_S.
-LATE, LATE_S = ("silent", "suspected"), 2.5
 # Events of several members within this time are merged into one.
 MERGE_WINDOW_S = 2.5
+SAME_DURATION_S = 1.5  # outages that differ by one poll count as equally long
 
 
 class EventKind(NamedTuple):
@@ -34,6 +32,9 @@ KINDS = {
     "down": EventKind("bad", "down", "{} does not answer any more", "{} do not answer any more"),
     "ended": EventKind("bad", "down", "{}'s process ended", "the processes of {} ended"),
     "cut off": EventKind("bad", "cut off", "{} could not be reached", "{} could not be reached"),
+    "unreachable": EventKind(
+        "bad", "unreachable", "{} cannot be reached from here", "{} cannot be reached from here"
+    ),
     "hangs": EventKind(
         "bad",
         "silent",
@@ -47,11 +48,12 @@ KINDS = {
         "{} were started again and read their data back",
     ),
     "back": EventKind("good", "back", "{} is back after {much}", "{} are back after {much}"),
+    "answers": EventKind("good", "up", "{} answers now", "{} answer now"),
     "restarted": EventKind(
         "good",
         "restarted",
-        "{}'s process ended, and another one took over at once",
-        "the processes of {} ended, and others took over at once",
+        "{}'s process ended, and another one took over",
+        "the processes of {} ended, and others took over",
     ),
     "read-only": EventKind(
         "bad",
@@ -69,9 +71,10 @@ KINDS = {
     "caught up": EventKind(
         "good",
         "caught up",
-        "{} has caught up: it got {much} that others kept for it",
-        "{} have caught up: they got {much} that others kept for them",
+        "{} has caught up: it got {much} by hinted handoff",
+        "{} have caught up: they got {much} by hinted handoff",
     ),
+    "gap": EventKind("", "", "", "the cluster was not watched for {much}"),
     "note": EventKind("", "", "", ""),
     "moving": EventKind("", "moving", "", "partitions begin to move to other owners"),
     "moved": EventKind("good", "moved", "", "all partitions are with their new owners"),
@@ -84,6 +87,7 @@ class Event(NamedTuple):
     members: tuple[str, ...]
     much: float = 0.0  # duration of an outage in seconds, or number of hints delivered
     said: str = ""
+    last_at: float = 0.0  # if it stands for several events, the time of the last
 
     @property
     def level(self) -> str:
@@ -100,7 +104,7 @@ class Event(NamedTuple):
         kind = KINDS[self.kind]
         form = kind.one if len(self.members) == 1 else kind.many
         much = (
-            pluralize(int(self.much), "copy", "copies")
+            pluralize(int(self.much), "write")
             if self.kind == "caught up"
             else duration(max(1.0, self.much))
         )
@@ -110,57 +114,47 @@ class Event(NamedTuple):
 
 def events_in(history: History) -> list[Event]:
     found: list[Event] = []
-    for member, runs in runs_in(history).items():
-        found += _of_member(member, runs, history.began_at)
-    found += [event for event in _catch_ups(history) if event.at < inf]
-    found += _moves(history)
+    periods = runs_in(history)
+    for member, runs in periods.items():
+        known = [run for run in runs if run.state not in (LATE, UNWATCHED)]
+        found += _of_member(member, known, history.began_at) if known else ()
+    gaps = {
+        Event(run.at, "gap", (), after.at - run.at)
+        for runs in periods.values()
+        for run, after in pairwise(runs)
+        if run.state == UNWATCHED
+    }
+    found += [event for event in _catch_ups(history, periods) if event.at < inf]
+    found += [*gaps, *_moves(history)]
     return _merged(sorted(found, key=lambda event: event.at), [*history.runs])
-
-
-def states_in(history: History) -> dict[str, str]:
-    """Return each member's current state, such as "up" or "down", by member name."""
-    return {name: _debounced(history, history.runs[name])[-1].state for name in history.now.states}
-
-
-def runs_in(history: History) -> dict[str, list[StatePeriod]]:
-    """Return, for each member, the list of periods in which its state stayed the same."""
-    return {member: _debounced(history, runs) for member, runs in history.runs.items()}
-
-
-def _debounced(history: History, runs: Iterable[StatePeriod]) -> list[StatePeriod]:
-    found: list[StatePeriod] = []
-    for run, after in pairwise([*runs, StatePeriod(history.now.at, "")]):
-        is_short = run.state in LATE and after.at - run.at < LATE_S
-        if is_short and run.state == "silent" and after.state == "down":
-            # A killed process seems hung until the kernel frees its memory and closes its sockets.
-            run = run._replace(state="down")
-        elif is_short and after.state not in AWAY and found and found[-1].state not in AWAY:
-            continue
-        if not found or found[-1][1:] != run[1:]:
-            found.append(run)
-    return found
 
 
 def _of_member(member: str, runs: Sequence[StatePeriod], began_at: float) -> Iterator[Event]:
     who = (member,)
     if runs[0].at > began_at + MERGE_WINDOW_S:
         yield Event(runs[0].at, "joined", who)
-    away_since = runs[0].at if runs[0].state in AWAY else None
+    away_since = None  # stays None for an outage whose start was not seen
     is_down = runs[0].state == "down"  # avoids a second event for the same exit
     for place, (before, run) in enumerate(pairwise(runs), 1):
         if run.state in GONE:
             if before.state not in GONE:
                 yield Event(run.at, "left", who)
             away_since = None
-        elif run.state in AWAY:
+        elif before.state in GONE:
+            yield Event(run.at, "joined", who)
+            is_down = run.state == "down"
+        elif is_away(run.state):
             if run.state == "recovering":
                 yield Event(run.at, "started", who)
-            elif before.state not in AWAY or (run.state == "down" and not is_down):
+            elif not is_away(before.state) or (run.state == "down" and not is_down):
                 yield Event(run.at, _outage_cause(runs, place), who)
             is_down = is_down or run.state == "down"
-            away_since = run.at if away_since is None else away_since
-        elif away_since is not None:
-            yield Event(run.at, "back", who, run.at - away_since)
+            away_since = away_since if is_away(before.state) else run.at
+        elif is_away(before.state):
+            if away_since is None:
+                yield Event(run.at, "answers", who)
+            else:
+                yield Event(run.at, "back", who, run.at - away_since)
             away_since, is_down = None, False
         elif before.pid and run.pid and before.pid != run.pid:
             yield Event(run.at, "restarted", who)
@@ -174,6 +168,8 @@ def _of_member(member: str, runs: Sequence[StatePeriod], began_at: float) -> Ite
 def _outage_cause(runs: Sequence[StatePeriod], place: int) -> str:
     if runs[place].state == "silent":
         return "hangs"
+    if runs[place].state == UNREACHABLE:
+        return "unreachable"
     before = next((run.pid for run in reversed(runs[:place]) if run.pid), 0)
     after = next((run.pid for run in runs[place:] if run.pid), 0)
     if not before or not after:
@@ -181,13 +177,13 @@ def _outage_cause(runs: Sequence[StatePeriod], place: int) -> str:
     return "cut off" if before == after else "ended"
 
 
-def _catch_ups(history: History) -> Iterator[Event]:
+def _catch_ups(history: History, periods: Mapping[str, Sequence[StatePeriod]]) -> Iterator[Event]:
     times = history.times()
-    for member, runs in history.runs.items():
+    for member, runs in periods.items():
         away = [
             (run.at, after.at)
             for run, after in pairwise([*runs, StatePeriod(inf, "")])
-            if run.state in AWAY
+            if is_away(run.state)
         ]
         if away:
             for began, ended, most in _nonzero_periods(
@@ -222,15 +218,25 @@ def _nonzero_periods(
 
 def _merged(events: Sequence[Event], order: Sequence[str]) -> list[Event]:
     found: list[Event] = []
-    latest: dict[str, int] = {}
     for event in events:
-        place = latest.get(event.kind)
-        if place is None or event.at - found[place].at > MERGE_WINDOW_S:
-            latest[event.kind] = len(found)
+        place = _place_of_like(found, event)
+        if place is None:
             found.append(event)
             continue
         other = found[place]
         members = tuple(sorted({*other.members, *event.members}, key=order.index))
         much = other.much + event.much if event.kind == "caught up" else max(other.much, event.much)
-        found[place] = other._replace(members=members, much=much)
+        found[place] = other._replace(members=members, much=much, last_at=event.at)
     return found
+
+
+def _place_of_like(earlier: Sequence[Event], event: Event) -> int | None:
+    """Return the place of a recent event whose text would also be true of `event`."""
+    for place in reversed(range(len(earlier))):
+        other = earlier[place]
+        if event.at - other.at > MERGE_WINDOW_S:
+            break
+        is_as_long = event.kind != "back" or abs(event.much - other.much) <= SAME_DURATION_S
+        if other.kind == event.kind and is_as_long:
+            return place
+    return None

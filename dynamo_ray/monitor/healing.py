@@ -2,26 +2,28 @@
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from itertools import takewhile
 from typing import NamedTuple
 
-from dynamo_ray.admin.status import NodeStatus
-from dynamo_ray.monitor.events import AWAY, states_in
+from dynamo_ray.admin.status import NodeStatus, Status
 from dynamo_ray.monitor.formatting import duration, join_names, natural_sort, pluralize, size
 from dynamo_ray.monitor.history import History
 from dynamo_ray.monitor.samples import CLUSTER
 from dynamo_ray.monitor.starvation import starved_members
+from dynamo_ray.monitor.states import UNREACHABLE, is_away, runs_of, states_in
 
 RATE_WINDOW_S = 20.0
 # Minimum observation time for an estimate.
 MIN_WINDOW_S = 3.0
 # Hints for a member that was merely slow are delivered within this time, and are not reported.
 LATE_S = 4.5
-# By kind of problem: what one node does, and what several do.
+# By kind of problem: what one node does, and what several do. A repair may find nothing missing.
+REPAIR = "runs a repair", "run a repair"
 COPYING = {
     "doubted": ("copies what it may lack", "copy what they may lack"),
     "votes": ("copies votes on exact keys", "copy votes on exact keys"),
-    "behind": ("repairs missed writes", "repair missed writes"),
-    "unhealed": ("heals exact keys", "heal exact keys"),
+    "behind": REPAIR,
+    "unhealed": REPAIR,
 }
 Numbers = Sequence[float | None]
 
@@ -43,7 +45,7 @@ class Estimate(NamedTuple):
     @property
     def text(self) -> str:
         if self.left_s is None:
-            return "nobody knows yet for how long"
+            return "no estimate yet"
         return f"about {duration(max(1.0, self.left_s))} to go"
 
 
@@ -51,9 +53,9 @@ def healing(history: History) -> list[Heal]:
     return [
         *_outages(history),
         *_shortages(history.now.status.nodes),
+        *_moves(history.now.status),
         *_hints(history),
-        *_copying(history),
-        *_moves(history),
+        *_copying(history.now.status),
     ]
 
 
@@ -64,8 +66,8 @@ def compared(history: History) -> str:
     if not ages:
         return ""
     if len(known) < len(ages):
-        return "not yet since the start"
-    return f"all within the last {duration(max(known))}"
+        return "no full round since the start"
+    return f"all copies compared within the last {duration(max(known))}"
 
 
 def estimate_of(times: Sequence[float], work_left: Numbers) -> Estimate:
@@ -99,30 +101,48 @@ def hints_by_owner(history: History) -> dict[str, int]:
     return {
         owner: count
         for owner, count in kept.items()
-        if states.get(owner) in AWAY or all(history.gauge("dynamo_hints", since, owner=owner))
+        if is_away(states.get(owner, "up"))
+        or all(history.gauge("dynamo_hints", since, owner=owner))
     }
+
+
+def copying_in(status: Status) -> dict[str, list[tuple[NodeStatus, str, int]]]:
+    """Return {who does what: (node, kind of problem, partitions left)} for the nodes that copy."""
+    nodes, problems = {node.name: node for node in status.nodes}, status.problems
+    kinds = dict(COPYING)
+    if any(one.kind == "transfers" for one in problems):  # these are then steps of each transfer
+        del kinds["behind"], kinds["unhealed"], kinds["votes"]
+    found = {}
+    for verbs in dict.fromkeys(kinds.values()):
+        alike = [one for one in problems if kinds.get(one.kind) == verbs]
+        if names := [*dict.fromkeys(one.member for one in alike)]:
+            work = [(nodes[one.member], one.kind, one.left) for one in alike]
+            found[f"{join_names(names)} {verbs[len(names) > 1]}"] = work
+    return found
 
 
 def _outages(history: History) -> Iterator[Heal]:
     starved = starved_members(history)
     for name, state in states_in(history).items():
-        if state not in AWAY:
+        if not is_away(state):
             continue
-        runs = history.runs[name]
-        since = next((run.at for run in reversed(runs) if run.state not in AWAY), None)
-        left = [run.at for run in runs if run.state in AWAY and run.at > (since or 0.0)]
-        keys = [*filter(None, history.gauge("dynamo_keys", member=name))]
-        away = f"for {duration(max(1.0, history.now.at - left[0]))}"
-        if name in starved:
-            until = "until the load on its machine falls"
-            yield Heal(f"{name} lacks CPU time", away, until, "a restart would only add load")
-        elif state == "silent":
+        runs = runs_of(history, name)
+        outage = [*takewhile(lambda run: is_away(run.state), reversed(runs))]
+        is_start_seen = len(outage) < len(runs) and runs[-len(outage) - 1].pid
+        lasted = duration(max(1.0, history.now.at - outage[-1].at))
+        away = f"for {lasted}" if is_start_seen else f"for {lasted} or more"
+        if state == "silent":
             pid = next((run.pid for run in reversed(runs) if run.pid), 0)
             more = "it lacks CPU time, or is paused" + f" (pid {pid})" * bool(pid)
+            more += "; its machine is busy" * (name in starved)
             yield Heal(f"{name} is silent", away, "until its process goes on", more)
+        elif state == UNREACHABLE:
+            more = "no other member reports it as down"
+            yield Heal(f"{name} is unreachable", away, "check the network from here", more)
         else:
-            more = f"it has {pluralize(int(keys[-1]), 'key')} to read back" if keys else ""
-            yield Heal(f"{name} is away", away, "until it is started again", more)
+            keys = [*filter(None, history.gauge("dynamo_keys", member=name))]
+            more = f"a restart reads {pluralize(int(keys[-1]), 'key')} back" if keys else ""
+            yield Heal(f"{name} is down", away, "until it runs and can be reached", more)
 
 
 def _shortages(nodes: Sequence[NodeStatus]) -> Iterator[Heal]:
@@ -145,28 +165,27 @@ def _hints(history: History) -> Iterator[Heal]:
     for owner in natural_sort(kept):
         keepers = [node.name for node in nodes if owner in node.hints]
         more = f"kept by {join_names(keepers, 4)}"
-        if states.get(owner) in AWAY:
+        if is_away(states.get(owner, "up")):
             until = f"until {owner} is back"
-            yield Heal(f"Writes for {owner}", f"{kept[owner]:,}", until, more)
+            yield Heal(f"Hints for {owner}", f"{kept[owner]:,}", until, more)
             continue
         pace = _estimate(history, "dynamo_hints", owner=owner)
-        much, more = f"{kept[owner]:,} left", f"{more}, on their way home"
-        yield Heal(f"Writes for {owner}", much, pace.text, more, pace.share)
+        much, more = f"{kept[owner]:,} left", f"{more}, being handed off"
+        yield Heal(f"Hints for {owner}", much, pace.text, more, pace.share)
 
 
-def _copying(history: History) -> Iterator[Heal]:
-    nodes = {node.name: node for node in history.now.status.nodes}
-    for name, kind, _, left in history.now.status.problems:
-        if kind in COPYING:
-            does, _ = COPYING[kind]
-            pace = _reported([nodes[name]], kind)
-            much = f"{pluralize(left, 'partition')} left"
-            yield Heal(f"{name} {does}", much, pace.text, "from their other owners", pace.share)
+def _copying(status: Status) -> Iterator[Heal]:
+    for what, work in copying_in(status).items():
+        pace = _reported([(node, kind) for node, kind, _ in work])
+        much = f"{pluralize(sum(left for _, _, left in work), 'partition')} left"
+        yield Heal(what, much, pace.text, "", pace.share)
 
 
-def _reported(nodes: Sequence[NodeStatus], kind: str) -> Estimate:
-    """Return the nodes' own estimate, which `status` shows too."""
-    work = [node.progress[kind] for node in nodes]
+def _reported(working: Sequence[tuple[NodeStatus, str]]) -> Estimate:
+    """Return the nodes' own estimate for their kinds of work, which `status` shows too."""
+    work = [node.progress[kind] for node, kind in working if kind in node.progress]
+    if not work:
+        return Estimate(0.0, None)
     share = 1 - sum(one["left"] for one in work) / sum(one["total"] for one in work)
     times = [one["left_s"] for one in work]
     return Estimate(share, None if None in times else max(times))
@@ -176,13 +195,12 @@ def without_votes(node: NodeStatus) -> int:
     return int(node.exact.get("without_votes", 0))
 
 
-def _moves(history: History) -> Iterator[Heal]:
-    sources = [node for node in history.now.status.nodes if node.handover.get("left")]
-    if sources:
-        left = sum(node.handover["left"] for node in sources)
-        pace = _reported(sources, "transfers")
-        more = f"from {join_names([node.name for node in sources], 4)}"
-        yield Heal("Partitions on the move", f"{left:,} left", pace.text, more, pace.share)
+def _moves(status: Status) -> Iterator[Heal]:
+    sources = [node for node in status.nodes if node.handover.get("left")]
+    if left := sum(node.handover["left"] for node in sources) or status.moving:
+        pace = _reported([(node, "transfers") for node in sources])
+        more = f"from {join_names([node.name for node in sources], 4)}" if sources else ""
+        yield Heal("Partition transfers", f"{left:,} left", pace.text, more, pace.share)
 
 
 def _estimate(history: History, family: str, **labels: str) -> Estimate:

@@ -18,10 +18,11 @@ from dynamo_ray.core.metrics.histogram import Histogram
 from dynamo_ray.monitor.columns import SUM, Block, ColumnKey
 from dynamo_ray.monitor.samples import CLUSTER, KNOWN_FAMILIES, Sample
 
-RECOVERING, LEFT = "recovering", "left"
+RECOVERING, LEFT, UNWATCHED = "recovering", "left", "unknown"
 HOUR_S = 3600.0
 BLOCK_SAMPLES = 300  # samples per block; a block is compressed and discarded as a whole
 LONG_RECOVERY_S = 1.0
+GAP_S = 20.0  # between polls that are further apart, the states are UNWATCHED
 ProcessId = tuple[int, str, float]  # identifies a process: (pid, incarnation, uptime if known)
 
 
@@ -44,8 +45,6 @@ class History:
     def _reset(self) -> None:
         self.latest: Sample | None = None
         self.runs: dict[str, deque[StatePeriod]] = {}
-        # (time, {number of owners up: number of partitions}), appended whenever the counts change
-        self.copies_up: deque[tuple[float, dict[int, int]]] = deque()
         self._parts: deque[Block] = deque()
         self._processes: dict[str, ProcessId] = {}  # the processes that answered the last poll
         self._counters: dict[tuple[str, str], dict[ColumnKey, float]] = {}
@@ -71,8 +70,6 @@ class History:
                     numbers = added
                 for whose in {member, CLUSTER}:
                     part.put((name, whose), numbers)
-        if not self.copies_up or self.copies_up[-1][1] != sample.copies_up:
-            self.copies_up.append((sample.at, sample.copies_up))
         self.latest = sample
         self._forget(sample.at - self._keep_s)
 
@@ -173,6 +170,9 @@ class History:
         for one in sample.status.coordinators:
             now[one["name"]] = one["state"], one.get("pid", 0), ""
             processes[one["name"]] = one.get("pid", 0), "", one.get("uptime_s", 0.0)
+        if self.latest is not None and sample.at - self.latest.at > GAP_S:
+            for name in self.latest.states:
+                self.runs[name].append(StatePeriod(self.latest.at + 1, UNWATCHED))
         for node in sample.status.nodes:
             self._backfill_recovery(node, sample.at)
         for name, (state, pid, incarnation) in now.items():
@@ -207,8 +207,6 @@ class History:
                 runs.popleft()
             if runs[-1].state == LEFT and runs[-1].at <= horizon:
                 del self.runs[name]
-        while len(self.copies_up) > 1 and self.copies_up[1][0] <= horizon:
-            self.copies_up.popleft()
 
 
 def mean(numbers: Iterable[float | None]) -> float | None:

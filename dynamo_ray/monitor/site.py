@@ -93,7 +93,9 @@ class Site:
             return text_reply(HTTPStatus.BAD_REQUEST, "`since` must be a Unix time in seconds")
         poller = self._poller
         found = summary_json(poller.history, since, request.query.get("ring", ""), poller.notes)
-        found |= {"problem": poller.problem, "is_blind": poller.is_blind, "ended": poller.ended}
+        is_old = poller.history.latest is not None and self._sample() is None
+        found |= {"problem": poller.problem or "its last poll is old" * is_old}
+        found |= {"is_blind": poller.is_blind or is_old, "ended": poller.ended}
         return reply(json.dumps(found).encode(), "application/json")
 
     def _sample(self) -> Sample | None:
@@ -127,7 +129,7 @@ class Service:
 
     @property
     def address(self) -> str:
-        host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(self.host, self.host)
+        host = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}.get(self.host, self.host)
         return f"http://{f'[{host}]' if ':' in host else host}:{self.port}/"
 
     @property

@@ -1,13 +1,15 @@
-"""Finds the silent members that probably lack processor time.
+"""Finds the silent members whose machine is short of processor time.
 
 A silent member cannot say why it is silent, so this goes by its last answers, and by those of the
-other members on its machine. Without such a sign it may still be starved.
+other members on its machine. The member may be paused all the same, or starved without such a sign.
 """
+
+from statistics import median
 
 from dynamo_ray.admin.status import fields_of
 from dynamo_ray.monitor.advice import machine_of
-from dynamo_ray.monitor.events import states_in
 from dynamo_ray.monitor.history import History, mean
+from dynamo_ray.monitor.states import states_in
 
 STARVED = "dynamo_loop_starved_seconds_total"
 # Report CPU starvation if members wait for a CPU for more than this fraction of the time.
@@ -24,6 +26,14 @@ def starved_members(history: History) -> set[str]:
     machines = {one["name"]: machine_of(one) for one in members}
     overloaded = {machine for name, machine in machines.items() if _has_waited(history, name)}
     return {name for name in silent if machines[name] in overloaded}
+
+
+def starved_share(history: History) -> float:
+    """Return the share of the last minute for which most members waited, or 0 if it was small."""
+    since = history.now.at - WINDOW_S
+    each = (mean(history.rate(STARVED, since, name)) for name in history.now.states)
+    share = median([one for one in each if one is not None] or [0.0])
+    return min(1.0, share) if share > STARVED_SHARE else 0.0
 
 
 def _has_waited(history: History, member: str) -> bool:

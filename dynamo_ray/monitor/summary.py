@@ -1,6 +1,6 @@
 """Builds the summary of a cluster that the live page and `dynamo-ray top` show."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from math import inf, nextafter
 from statistics import median
@@ -8,27 +8,33 @@ from typing import Any, NamedTuple
 
 from dynamo_ray.admin.status import NodeStatus
 from dynamo_ray.core.metrics.histogram import Histogram
-from dynamo_ray.monitor.events import AWAY, Event, events_in, runs_in, states_in
+from dynamo_ray.monitor.events import Event, events_in
 from dynamo_ray.monitor.healing import Heal, compared, healing
-from dynamo_ray.monitor.health import (
-    BUSY,
+from dynamo_ray.monitor.health import ClusterHealth, has_coordinator, health_of
+from dynamo_ray.monitor.history import UNWATCHED, History, StatePeriod, mean
+from dynamo_ray.monitor.samples import UP
+from dynamo_ray.monitor.starvation import STARVED
+from dynamo_ray.monitor.states import ANSWERING, LATE, States, runs_in, states_in
+from dynamo_ray.monitor.totals import Totals, totals_of
+from dynamo_ray.monitor.traffic import (
     FAILED,
     MINUTE_S,
     NODE_REQUESTS,
     OPERATIONS,
     RECENT_S,
     SERVING,
-    ClusterHealth,
-    health_of,
-    outcomes,
+    attempts,
+    is_served_without_coordinators,
+    node_rates,
+    summed,
+    uncounted_rate,
 )
-from dynamo_ray.monitor.history import History, mean
-from dynamo_ray.monitor.starvation import STARVED
 
 SCHEMA = "dynamo_ray.story/1"
 READS = ("get", "keys", "exact_get")
 REQUESTS = "dynamo_request_seconds"
 REDIS_COMMANDS = "dynamo_redis_commands_total"
+BUSY = "dynamo_loop_busy_seconds_total"
 FSYNCS = "dynamo_fsync_seconds"
 MAX_EVENTS = 200
 # Minimum number of requests for a meaningful p99 or a comparison of members.
@@ -64,20 +70,24 @@ class MemberRow:
     machine: str = ""
     odd: dict[str, float] = field(default_factory=dict)  # outlying metric -> multiple of the median
     keys_estimated: bool = False
+    exact_keys: int | None = None
     live: int | None = None  # bytes of memory
     dead: int | None = None
     label: str = ""  # shown instead of the state "up", such as "drained"
+    is_up: bool = False
 
 
 class RecentLoad(NamedTuple):
-    """The cluster's recent traffic: rates and latencies over 10 s, and failures over a minute."""
+    """The coordinators' recent attempts: rates and latencies over 10 s, counts over a minute."""
 
-    reads: float | None
-    writes: float | None
-    p50_s: float | None
-    p99_s: float | None
-    ended: int
-    failed: int
+    reads: float | None = None
+    writes: float | None = None
+    p50_s: float | None = None
+    p99_s: float | None = None
+    ended: int = 0
+    failed: int = 0
+    refused: int = 0
+    at_nodes: float | None = None  # their requests per second, if clients bypass the coordinators
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +113,8 @@ class Summary:
     events: list[Event]
     healing: list[Heal]
     compared: str
+    totals: Totals | None
+    runs: dict[str, list[StatePeriod]]
     redis: RedisLoad | None = None  # None if the Redis port is off
 
 
@@ -110,7 +122,7 @@ def summary_of(history: History, notes: Notes = ()) -> Summary | None:
     sample = history.latest
     if sample is None:
         return None
-    status = sample.status
+    status, states = sample.status, states_in(history)
     names = ("n", "r", "w", "partitions", "durability", "encrypted")
     # A change may be older than the history, and its time is that of another machine's clock.
     done = [(min(at, sample.at), text) for at, text in status.following.done]
@@ -124,12 +136,28 @@ def summary_of(history: History, notes: Notes = ()) -> Summary | None:
         cluster_id=status.cluster_id,
         settings={name: getattr(status, name) for name in names},
         health=health_of(history),
-        now=_recent_load(history, sample.at),
-        members=_with_outliers(history, [*_rows(history)]),
+        now=_recent_load(history, states),
+        members=_with_outliers(history, [*_rows(history, states)]),
         events=events[-MAX_EVENTS:],
         healing=healing(history),
         compared=compared(history),
+        totals=totals_of(sample, states),
+        runs=runs_in(history),
         redis=_redis_load(history),
+    )
+
+
+def outdated(summary: Summary, why: str) -> Summary:
+    """Return what is left of a summary once the cluster can no longer be polled: its past."""
+    return replace(
+        summary,
+        health=ClusterHealth("unknown", "The cluster's state is unknown.", why),
+        now=RecentLoad(),
+        members=[MemberRow(row.name, row.role, UNWATCHED) for row in summary.members],
+        healing=[],
+        compared="",
+        totals=None,
+        redis=None,
     )
 
 
@@ -144,24 +172,25 @@ def summary_json(
     summary, sample = summary_of(history, notes), history.latest
     if summary is None or sample is None:
         return {"schema": SCHEMA, "at": None}
+    places = {node.name: place for place, node in enumerate(sample.status.nodes)}
     found = {
         "schema": SCHEMA,
-        **asdict(summary),
+        **asdict(replace(summary, runs={})),
         "verdict": summary.health._asdict(),
         "now": summary.now._asdict(),
+        "totals": summary.totals and summary.totals._asdict(),
+        "is_healthy": sample.status.healthy,
         "events": [
             {**event._asdict(), "level": event.level, "label": event.label, "text": event.text}
             for event in summary.events
         ],
         "healing": [heal._asdict() for heal in summary.healing],
-        "runs": {name: [run[:2] for run in runs] for name, runs in runs_in(history).items()},
-        "copies_up": [*history.copies_up],
+        "runs": {name: [run[:2] for run in runs] for name, runs in summary.runs.items()},
         "seconds": chart_series(history, since),
-        "ring": f"{hash(sample.owners) & 0xFFFFFFFF:x}",
+        "ring": f"{hash((sample.owners, *places)) & 0xFFFFFFFF:x}",
     }
     del found["health"]  # the page knows it as "verdict"
     if found["ring"] != ring:
-        places = {node.name: place for place, node in enumerate(sample.status.nodes)}
         found["nodes"] = [*places]
         found["owners"] = [[places[name] for name in owners] for owners in sample.owners]
     return found
@@ -171,12 +200,13 @@ def chart_series(history: History, since: float = 0.0) -> dict[str, list[float |
     """Return the time series for the live page's charts, with the samples after time `since`."""
     after = nextafter(since, inf)
     reads, writes = _reads_and_writes(history, after)
-    failed = _sum(history.rate(OPERATIONS, after, outcome=one) for one in FAILED)
+    failed = summed(history.rate(OPERATIONS, after, outcome=one) for one in FAILED)
     return {
         "at": [*history.times(after)],
         "reads": _rounded(reads),
         "writes": _rounded(writes),
         "failed": _rounded(failed),
+        "at_nodes": _rounded(node_rates(history, after)),
         "p50_s": _rounded(history.quantiles(REQUESTS, 0.5, after)),
         "p99_s": _rounded(history.quantiles(REQUESTS, 0.99, after)),
     }
@@ -186,7 +216,7 @@ def _reads_and_writes(
     history: History, since: float
 ) -> tuple[list[float | None], list[float | None]]:
     everything = history.rate(OPERATIONS, since)
-    reads = _sum(history.rate(OPERATIONS, since, op=op) for op in READS)
+    reads = summed(history.rate(OPERATIONS, since, op=op) for op in READS)
     writes = [
         None if one is None or its is None else one - its
         for one, its in zip(everything, reads, strict=True)
@@ -194,12 +224,14 @@ def _reads_and_writes(
     return reads, writes
 
 
-def _recent_load(history: History, at: float) -> RecentLoad:
-    since = at - RECENT_S
-    reads, writes = _reads_and_writes(history, since)
-    took = history.durations(REQUESTS, since)
-    minute = outcomes(history, at - MINUTE_S)
-    return RecentLoad(mean(reads), mean(writes), took.quantile(0.5), took.quantile(0.99), *minute)
+def _recent_load(history: History, states: States) -> RecentLoad:
+    at, at_nodes = history.now.at, uncounted_rate(history)
+    if not has_coordinator(history.now.status, states):
+        return RecentLoad(at_nodes=at_nodes if is_served_without_coordinators(history) else None)
+    reads, writes = _reads_and_writes(history, at - RECENT_S)
+    took = history.durations(REQUESTS, at - RECENT_S)
+    latencies, minute = (took.quantile(0.5), took.quantile(0.99)), attempts(history, at - MINUTE_S)
+    return RecentLoad(mean(reads), mean(writes), *latencies, *minute, at_nodes)
 
 
 def _redis_load(history: History) -> RedisLoad | None:
@@ -210,21 +242,15 @@ def _redis_load(history: History) -> RedisLoad | None:
     return RedisLoad(redis.port, redis.urls, redis.connections, rate)
 
 
-def _rows(history: History) -> Iterator[MemberRow]:
-    since = history.now.at - RECENT_S
-    status, debounced = history.now.status, states_in(history)
-    # Prefer the full state text, such as `suspected by 2`, unless the state is only transient.
-    states = {
-        name: state if state.partition(" ")[0] == debounced[name] else debounced[name]
-        for name, state in history.now.states.items()
-    }
-    for node in status.nodes:
-        state = states[node.name]
-        measured = {} if state in AWAY else _measured(history, node.name, "node", since)
-        yield MemberRow(node.name, "node", state, **measured, **_storage_fields(node))
-    for one in status.coordinators:
-        measured = _measured(history, one["name"], "coordinator", since)
-        yield MemberRow(one["name"], "coordinator", states[one["name"]], **measured)
+def _rows(history: History, states: States) -> Iterator[MemberRow]:
+    sample = history.now
+    stored = {node.name: _storage_fields(node) for node in sample.status.nodes}
+    for name, role in sample.roles.items():
+        state, full_text = states[name], sample.states[name]  # such as `suspected by 2`
+        fields = stored.get(name, {}) | {"is_up": state in UP}
+        if state in ANSWERING or state == LATE:
+            fields |= _measured(history, name, role, sample.at - RECENT_S)
+        yield MemberRow(name, role, full_text if full_text.startswith(state) else state, **fields)
 
 
 def _measured(history: History, member: str, role: str, since: float) -> dict[str, Any]:
@@ -232,9 +258,7 @@ def _measured(history: History, member: str, role: str, since: float) -> dict[st
     if role == "coordinator":
         rates = history.rate(OPERATIONS, since, member=member)
     else:
-        rates = _sum(
-            history.rate(NODE_REQUESTS, since, member=member, kind=kind) for kind in SERVING
-        )
+        rates = node_rates(history, since, member)
     return {
         "rate": mean(rates),
         "p99_s": took.quantile(0.99) if took.count >= MIN_SAMPLES else None,
@@ -252,6 +276,7 @@ def _storage_fields(node: NodeStatus) -> dict[str, Any]:
         "label": "" if node.label == node.state else node.label,
         "keys": node.live_keys,
         "keys_estimated": node.live_keys_estimated,
+        "exact_keys": node.exact.get("live_keys") if node.exact.get("keys") else None,
         "bytes": node.bytes,
         "memory": memory["used"] / memory["bound"] if memory.get("bound") else None,
         "live": memory.get("live"),
@@ -299,13 +324,6 @@ def _latencies(history: History, member: str, role: str, since: float) -> Histog
     # Exclude background requests such as repair, which may legitimately take long.
     each = (history.durations(NODE_REQUESTS, since, member=member, kind=kind) for kind in SERVING)
     return sum(each, Histogram())
-
-
-def _sum(columns: Iterable[Sequence[float | None]]) -> list[float | None]:
-    return [
-        None if None in numbers else sum(filter(None, numbers))
-        for numbers in zip(*columns, strict=True)
-    ]
 
 
 def _rounded(numbers: Sequence[float | None]) -> list[float | None]:

@@ -9,7 +9,6 @@ seconds later. Needs Playwright and Chromium.
 import asyncio
 import random
 import re
-import shutil
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
@@ -18,11 +17,11 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import uvloop
-from playwright.sync_api import sync_playwright
 
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.monitor.site import serve_site
+from tests.monitor.browser import chromium
 from tests.support.loopback import Loopback
 
 CALM_S = 60.0
@@ -52,14 +51,11 @@ async def _in_use(client: AsyncClient) -> AsyncIterator[None]:
 
 
 def _take(link: str, path: str) -> None:
-    with sync_playwright() as player:
-        found = filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome")))
-        browser = player.chromium.launch(executable_path=next(found))
+    with chromium() as browser:
         page = browser.new_page(viewport=SIZE, color_scheme="light")
         page.goto(link)
         page.get_by_text(LONG_AWAY).wait_for(timeout=300_000)
         page.screenshot(path=path)
-        browser.close()
 
 
 async def main(path: str) -> None:

@@ -1,5 +1,6 @@
 """Builders of synthetic monitoring samples for a cluster of three nodes and a coordinator."""
 
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -7,6 +8,7 @@ from dynamo_ray.add_ons.redis.admin.status import redis_status
 from dynamo_ray.admin.status import NodeStatus, Status
 from dynamo_ray.core.membership.absence import Absence
 from dynamo_ray.core.metrics.histogram import Histogram
+from dynamo_ray.monitor.history import History
 from dynamo_ray.monitor.samples import Sample
 
 OWNERS = (("n1", "n2", "n3"),) * 8
@@ -45,6 +47,15 @@ def counts(puts: int = 0, seconds: float = 0.003, **more: Any) -> dict[str, Any]
     }
 
 
+def served_by_nodes(fetches: int) -> dict[str, Any]:
+    """Return the metrics of n1 to n3, which have each served `fetches` reads."""
+    taken = Histogram()
+    for _ in range(fetches):
+        taken.observe(0.002)
+    own = {"dynamo_node_request_seconds": [["fetch", taken.to_row()]]}
+    return dict.fromkeys(("n1", "n2", "n3"), own)
+
+
 def sample(at: float, *nodes: NodeStatus, **given: Any) -> Sample:
     """Return a sample at time `at` of coordinator c1 and the given nodes (default: n1 to n3)."""
     found = list(nodes) or [node("n1"), node("n2"), node("n3")]
@@ -54,3 +65,28 @@ def sample(at: float, *nodes: NodeStatus, **given: Any) -> Sample:
     status = replace(status, absent=Absence(down, "COMMAND", "RISK"))
     default = Sample(at, 0.01, status, OWNERS, {"c1": counts()})
     return replace(default, **given)
+
+
+UP = [node("n1"), node("n2"), node("n3")]
+
+
+def down(name: str) -> NodeStatus:
+    return NodeStatus(name, "down")
+
+
+def silent(name: str) -> NodeStatus:
+    return NodeStatus(name, "silent")
+
+
+def again(name: str, **overrides: Any) -> NodeStatus:
+    """Return the status of a node after a restart, with a new pid and incarnation."""
+    return node(name, pid=900, incarnation=f"{name}#2", **overrides)
+
+
+def watched(*nodes: Sequence[NodeStatus], puts: int = 100, **given: Any) -> History:
+    """Return a history with one sample per second from time 1000, at `puts` puts per second."""
+    history = History()
+    for second, these in enumerate(nodes):
+        metrics = {"c1": counts(puts * second)}
+        history.add(sample(1000.0 + second, *these, **{"metrics": metrics, **given}))
+    return history

@@ -143,14 +143,6 @@ def test_node_that_returns_without_a_restart_is_not_shown_as_recovering() -> Non
     assert [run.state for run in history.runs["n1"]] == ["up", "down", "up"]
 
 
-def test_replica_counts_are_recorded_when_they_change() -> None:
-    down = node("n3", state="down", pid=0)
-    history = _history(
-        sample(1.0), sample(2.0), sample(3.0, node("n1"), node("n2"), down), sample(4.0)
-    )
-    assert list(history.copies_up) == [(1.0, {3: 8}), (3.0, {2: 8}), (4.0, {3: 8})]
-
-
 def test_old_samples_are_dropped_but_current_state_is_kept(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -1,34 +1,28 @@
 """Tests of the live page in a real browser. Needs Playwright and Chromium."""
 
 import asyncio
-import os
 import re
-import shutil
 import threading
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from pathlib import Path
+from math import inf
 from typing import Any
 
 import pytest
 
 from dynamo_ray.admin.status import NodeStatus
+from dynamo_ray.monitor import site
 from dynamo_ray.monitor.access import Access
 from dynamo_ray.monitor.http_server import Server
 from dynamo_ray.monitor.polling import Poller
 from dynamo_ray.monitor.site import Site
-from tests.monitor.samples import coordinator, counts, node, sample
+from tests.monitor.browser import MARKS, chromium, expect, save_picture
+from tests.monitor.samples import UP, coordinator, counts, down, node, sample, served_by_nodes
 
-playwright = pytest.importorskip("playwright.sync_api", reason="playwright is not installed")
-expect = playwright.expect
-expect.set_options(timeout=60_000)
-CHROMIUM = next(
-    filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), ""
-)
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not CHROMIUM, reason="no Chromium is installed")]
-# If set, a screenshot of each test is saved in this folder.
-PICTURES = os.environ.get("DYNAMO_RAY_TEST_PICTURES")
+pytestmark = MARKS
+HIDE = """is => { Object.defineProperty(document, "hidden", {value: is, configurable: true});
+                  document.dispatchEvent(new Event("visibilitychange")); }"""
 
 
 class Served:
@@ -36,7 +30,6 @@ class Served:
 
     def __init__(self) -> None:
         self.poller = Poller(self._nobody)
-        self.asked: list[Any] = []
         self.hangs_up = False
         self._site = Site(self.poller, Access(True))
         self._loop = asyncio.new_event_loop()
@@ -82,11 +75,17 @@ class Served:
             status = replace(one.status, name=name, partitions=partitions)
             self.poller.history.add(replace(one, status=status))
 
+    def add(self, *nodes: NodeStatus, **given: Any) -> None:
+        """Add a sample, a little over a second after the last."""
+        latest = self.poller.history.latest
+        one = sample(latest.at + 1.01 if latest else int(time.time()) + 0.2, *nodes, **given)
+        self._loop.call_soon_threadsafe(self.poller.history.add, one)
+        self._do(asyncio.sleep(0))
+
     async def _nobody(self) -> Any:
         raise LookupError("nobody is asked")
 
     def _heard(self, request: Any) -> Any:
-        self.asked.append(request)
         if self.hangs_up:
             request.transport.abort()
         return self._site(request)
@@ -97,14 +96,13 @@ class Served:
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Any]:
-    with playwright.sync_playwright() as player:
-        started = player.chromium.launch(executable_path=CHROMIUM)
+    with chromium() as started:
         yield started
-        started.close()
 
 
 @pytest.fixture
-def served() -> Iterator[Served]:
+def served(monkeypatch: pytest.MonkeyPatch) -> Iterator[Served]:
+    monkeypatch.setattr(site, "STALE_S", inf)  # nothing polls
     server = Served()
     yield server
     server.end()
@@ -122,6 +120,7 @@ def show(browser: Any, served: Served, request: pytest.FixtureRequest) -> Iterat
         context = browser.new_context(viewport={"width": width, "height": 800}, **options)
         context.set_default_timeout(60_000)
         page = context.new_page()
+        page.clock.install()  # it runs as usual, but tests can advance it
         wrong: list[str] = []
         page.on("pageerror", lambda error: wrong.append(str(error)))
         page.on(
@@ -140,11 +139,15 @@ def show(browser: Any, served: Served, request: pytest.FixtureRequest) -> Iterat
 
     yield opens
     for page, wrong in opened:
-        if PICTURES:
-            name = request.node.name.replace("/", "-")
-            page.screenshot(path=str(Path(PICTURES, f"{name}.png")), full_page=True)
+        save_picture(page, request.node.name)
         page.context.close()
         assert [one for one in wrong if "ERR_EMPTY_RESPONSE" not in one] == []
+
+
+def fetches_in_a_minute(page: Any) -> int:
+    page.evaluate("window.fetches = 0; window.fetch = async () => { fetches++; }; 0")
+    page.clock.run_for(60_000)
+    return page.evaluate("fetches")
 
 
 @pytest.mark.parametrize("width", [900, 1280])
@@ -170,7 +173,7 @@ def test_page_opened_later_shows_past_events(served: Served, show: Show) -> None
     expect(page.locator("#events li").first).to_contain_text("n2 does not answer any more")
     expect(page.locator("#events li").nth(1)).to_contain_text("somebody said kill -9")
     expect(page.locator("#rows tr.away")).to_contain_text("n2down")
-    expect(page.locator("#heals")).to_contain_text("until it is started again")
+    expect(page.locator("#heals")).to_contain_text("until it runs and can be reached")
     assert page.title().endswith("carts: n2 is down; reads and writes go on.")
 
 
@@ -186,7 +189,7 @@ def test_page_shows_the_metrics_of_a_moment_selected_in_the_chart(
     chart.click(position={"x": box["width"] * 0.3, "y": 100})
     page.mouse.move(0, 0)
     expect(summary).not_to_contain_text("n2")
-    expect(page.locator("#much")).to_have_text("64")  # all partitions had all replicas then
+    expect(page.locator("#up tr").last).to_have_text("2 of 3 upenough for R and W64")  # still now
     page.get_by_role("button", name="Back to now").click()
     expect(summary).to_contain_text("n2 down")
     for _ in range(50):  # the same with the keyboard
@@ -199,7 +202,7 @@ def test_page_shows_the_metrics_of_a_moment_selected_in_the_chart(
 def test_page_shows_partitions_of_node_and_owners_of_partition(served: Served, show: Show) -> None:
     served.remember(nodes=4, away="n2")
     page = show()
-    expect(page.locator("#what")).to_contain_text("of 64 partitions lack a copy just now")
+    expect(page.locator("#what")).to_contain_text("of 64 partitions have a copy that is not up")
     page.locator("#nodes").get_by_role("button", name="n3").click()
     expect(page.locator("#what")).to_have_text("partitions have a copy on n3")
     expect(page.locator("#much")).to_have_text("48")
@@ -248,7 +251,7 @@ def test_page_shows_latency_text_and_chart_even_if_there_was_only_one_request(
 ) -> None:
     served.remember(puts=1, seconds=15)
     page = show()
-    expect(page.locator("#tiles")).to_contain_text(re.compile("of 1 request(?!s)"))
+    expect(page.locator("#tiles")).to_contain_text("0 in a minuteof 1Fullest")
     expect(page.locator("#chart path.p99")).to_have_attribute("d", re.compile("h3"))
 
 
@@ -258,17 +261,93 @@ def test_page_reports_that_no_coordinator_answers(served: Served, show: Show) ->
     expect(page.locator("#tiles")).to_contain_text("no coordinator answers")
     expect(page.locator("#rows tr.away")).to_contain_text("c1silent")
     expect(page.locator("#heals")).to_contain_text("until its process goes on")
+    expect(page.locator("main")).not_to_contain_text("writes go on")
 
 
-def test_page_shows_an_alert_while_its_web_server_is_down(served: Served, show: Show) -> None:
+@pytest.mark.parametrize("fault", ["server has ended", "poll has failed", "poll is old"])
+def test_state_is_unknown_without_fresh_data(served: Served, show: Show, fault, monkeypatch):
     served.remember()
     page = show()
     expect(page.locator("#sentence")).to_contain_text("All is well")
-    served.hangs_up = True
-    expect(page.get_by_role("alert")).to_contain_text("No answer since")
+    with monkeypatch.context() as patch:
+        patch.setattr(served, "hangs_up", fault == "server has ended")
+        patch.setattr(served.poller, "is_blind", fault == "poll has failed")
+        patch.setattr(site, "STALE_S", -inf if fault == "poll is old" else inf)
+        expect(page.get_by_role("alert")).to_contain_text(re.compile("No answer|Cannot watch"))
+        expect(page).to_have_title("? carts: The cluster's state is unknown.")
+        expect(page.locator("#verdict")).to_have_attribute("data-level", "unknown")
+        expect(page.locator(".sign.up")).to_have_count(0)
+        claims = re.compile(r"All is well|\d up|Nothing is missing|Now \d")
+        expect(page.locator("main")).not_to_contain_text(claims)
+        save_picture(page, fault)
+    expect(page.get_by_role("alert")).to_be_hidden()
     expect(page.locator("#sentence")).to_contain_text("All is well")
-    served.hangs_up = False
-    expect(page.get_by_role("alert")).to_be_hidden(timeout=60_000)
+
+
+def test_tab_that_was_hidden_for_long_shows_no_old_state(served: Served, show: Show) -> None:
+    served.remember()
+    page = show()
+    expect(page.locator("#sentence")).to_contain_text("All is well")
+    page.evaluate(HIDE, True)
+    page.evaluate("window.fetch = () => new Promise(() => {}); 0")
+    page.clock.run_for(60_000)
+    page.evaluate(HIDE, False)
+    expect(page.locator("#sentence")).to_have_text("The cluster's state is unknown.")
+
+
+def test_numbers_of_nodes_and_keys_are_on_the_first_screen_of_a_phone(served: Served, show: Show):
+    exact = {"keys": 40, "live_keys": 40}
+    served.add(*(node(f"n{at}", live_keys=1000, exact=exact) for at in (1, 2, 3)))
+    page = show(360)
+    nodes, keys = (page.locator("#tiles > div").nth(at) for at in (0, 1))
+    expect(nodes).to_have_text("Nodes3 of 3 up1 of 1 coordinator up")
+    expect(keys).to_have_text("Keys1,04040 of them exact")
+    expect(keys).to_be_in_viewport()
+    assert min(one.bounding_box()["height"] for one in page.locator("button:visible").all()) >= 44
+
+
+def test_requests_of_clients_that_coordinate_are_shown(served: Served, show: Show) -> None:
+    for second in range(20):
+        idle = {"dynamo_operations_total": [["get", "ok", 0]]}
+        served.add(*UP, metrics={"c1": idle, **served_by_nodes(20 * second)})
+    page = show()
+    expect(page.locator("#tiles")).to_contain_text("Requests at the nodes59 a second")
+    expect(page.locator("#tiles")).not_to_contain_text("no request")
+    expect(page.locator("#chart path.at-nodes")).to_have_attribute("d", re.compile("L"))
+
+
+def test_chosen_event_shows_the_state_after_it(served: Served, show: Show) -> None:
+    for gone in ("", "", "n2", "n2 n3", "n2 n3", "n2 n3", "n2 n3", "", ""):
+        served.add(*(down(one.name) if one.name in gone else one for one in UP))
+    page = show()
+    page.get_by_role("button", name="n2 and n3 could not be reached").click()
+    expect(page.locator("#reading")).to_contain_text("n2 down, n3 down")
+    page.get_by_role("button", name="are back").click()
+    expect(page.locator("#reading")).not_to_contain_text("down")
+
+
+def test_buttons_of_the_ring_follow_a_node_without_partitions(served: Served, show: Show) -> None:
+    served.add(*UP)
+    page = show()
+    buttons = page.locator("#nodes button")
+    buttons.get_by_text("n3").click()
+    served.add(node("n0", weight=0), *UP)
+    expect(buttons).to_have_text(["n0", "n1", "n2", "n3"])
+    expect(page.locator("#what")).to_have_text("partitions have a copy on n3")
+    served.add(*UP)
+    expect(buttons).to_have_text(["n1", "n2", "n3"])
+
+
+@pytest.mark.parametrize("width", [360, 1280])
+def test_long_names_are_shown_whole(served: Served, show: Show, width: int) -> None:
+    names = tuple(f"storage-in-europe-west-{at}-of-the-carts" for at in (1, 2, 3))
+    nodes = [replace(one, name=name) for one, name in zip(UP, names, strict=True)]
+    for second in range(20):
+        served.add(*nodes[:2], nodes[2] if second < 9 else down(names[2]), owners=(names,) * 8)
+    page = show(width)
+    for name in names:
+        expect(page.locator("#chart").get_by_text(name, exact=True)).to_be_visible()
+    assert page.evaluate("document.documentElement.scrollWidth") == width
 
 
 def test_page_stops_polling_once_the_server_reports_that_the_demo_cluster_has_ended(
@@ -279,22 +358,17 @@ def test_page_stops_polling_once_the_server_reports_that_the_demo_cluster_has_en
     served.poller.ended = "The demo has ended."
     expect(page.locator("#lost")).to_have_text("The demo has ended.")
     expect(page.locator("#ranges [aria-pressed=true]")).to_have_text("10 min")
-    served.asked.clear()
-    page.wait_for_timeout(1500)
-    assert served.asked == []
+    assert fetches_in_a_minute(page) == 0
     expect(page.locator("#events li").first).to_contain_text("n2")
 
 
-def test_hidden_tab_sends_no_requests(served: Served, show: Show) -> None:
+def test_hidden_tab_sends_no_requests_and_names_no_state(served: Served, show: Show) -> None:
     served.remember()
     page = show()
     expect(page.locator("#sentence")).to_contain_text("All is well")
-    hide = """is => { Object.defineProperty(document, "hidden", {value: is, configurable: true});
-                      document.dispatchEvent(new Event("visibilitychange")); }"""
-    page.evaluate(hide, True)
-    page.wait_for_timeout(300)
-    served.asked.clear()
-    page.wait_for_timeout(1500)
-    assert served.asked == []
-    with page.expect_request("**/story.json*"):
-        page.evaluate(hide, False)
+    page.evaluate(HIDE, True)
+    assert page.title() == "carts"
+    assert fetches_in_a_minute(page) == 0
+    page.evaluate(HIDE, False)
+    while not page.evaluate("fetches"):  # a real request may still have been under way
+        page.clock.run_for(1000)

@@ -2,9 +2,7 @@
 
 import json
 import random
-from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
 
 import pytest
 
@@ -16,32 +14,7 @@ from dynamo_ray.monitor.healing import compared, estimate_of, healing
 from dynamo_ray.monitor.health import health_of
 from dynamo_ray.monitor.history import History
 from dynamo_ray.monitor.summary import chart_series, outliers, summary_json, summary_of
-from tests.monitor.samples import counts, node, sample
-
-UP = [node("n1"), node("n2"), node("n3")]
-
-
-def down(name: str) -> NodeStatus:
-    return NodeStatus(name, "down")
-
-
-def silent(name: str) -> NodeStatus:
-    return NodeStatus(name, "silent")
-
-
-def again(name: str, **overrides: Any) -> NodeStatus:
-    """Return the status of a node after a restart, with a new pid and incarnation."""
-    return node(name, pid=900, incarnation=f"{name}#2", **overrides)
-
-
-def watched(*nodes: Sequence[NodeStatus], puts: int = 100, **given: Any) -> History:
-    """Return a history with one sample per second from time 1000, at `puts` puts per second."""
-    history = History()
-    for second, these in enumerate(nodes):
-        metrics = {"c1": counts(puts * second)}
-        history.add(sample(1000.0 + second, *these, **{"metrics": metrics, **given}))
-    return history
-
+from tests.monitor.samples import UP, again, counts, down, node, sample, silent, watched
 
 EXACT = {"keys": 3}
 # Situation -> (status of the nodes, expected level, expected summary).
@@ -215,7 +188,7 @@ def test_missing_coordinator_is_reported_as_outage() -> None:
         "c1 is down; nothing can be read or written without a coordinator.",
     )
     assert "failed" not in health_of(history).more, "no coordinator counts the failures"
-    assert healing(history)[0][:3] == ("c1 is away", "for 2 s", "until it is started again")
+    assert healing(history)[0][:3] == ("c1 is down", "for 2 s", "until it runs and can be reached")
 
 
 def test_stopped_cluster_is_reported_as_unreachable() -> None:
@@ -231,8 +204,8 @@ def test_summary_reports_share_of_failed_requests() -> None:
         rows = [["put", "ok", 75 * second], ["get", "failed", 25 * second]]
         metrics = {"c1": {"dynamo_operations_total": rows}}
         history.add(sample(1000.0 + second, metrics=metrics))
-    assert health_of(history)[:2] == ("bad", "25 % of all requests fail.")
-    assert "700 requests in the last minute, 175 failed." in health_of(history).more
+    assert health_of(history)[:2] == ("bad", "25 % of attempts fail, retries included.")
+    assert "700 attempts in the last minute, 175 failed." in health_of(history).more
 
 
 def test_summary_reports_processor_shortage() -> None:
@@ -244,6 +217,7 @@ def test_summary_reports_processor_shortage() -> None:
         }
         metrics = {"c1": {**counts(5 * second), **loop}, **dict.fromkeys(("n1", "n2", "n3"), loop)}
         history.add(sample(1000.0 + second, metrics=metrics))
+    assert health_of(history).sentence.startswith("The members are short of CPU time;")
     assert "Members waited for a processor for 94 % of the last minute" in health_of(history).more
     summary = summary_of(history)
     assert summary is not None
@@ -272,28 +246,31 @@ def test_hints_kept_only_briefly_are_not_reported() -> None:
     assert not healing(watched(UP, UP, UP, UP, UP, late, late))
 
 
-def test_briefly_silent_node_is_not_reported() -> None:
+def test_briefly_silent_node_is_late_and_then_forgotten() -> None:
     late = [node("n1", state="suspected by 1"), silent("n2"), node("n3")]
-    for history in (watched(UP, UP, UP, late, late), watched(UP, UP, UP, late, late, UP)):
-        assert health_of(history)[:2] == ("good", "All is well; reads and writes go on.")
-        detail = (
-            "Every key has its 3 copies." if history.now.status.healthy else "Take no node down"
-        )
-        assert detail in health_of(history).more
-        assert not events_in(history) and not healing(history)
+    during, after = watched(UP, UP, UP, late, late), watched(UP, UP, UP, late, late, UP)
+    assert health_of(during).sentence == (
+        "n1 and n2 answer late; it is unknown whether reads and writes succeed."
+    )
+    assert health_of(after)[:2] == ("good", "All is well; reads and writes go on.")
+    assert not any(events_in(history) or healing(history) for history in (during, after))
     assert health_of(watched(UP, UP, UP, *[late] * 4)).level == "bad"
+    one = watched(UP, [node("n1"), silent("n2"), node("n3")])
+    assert health_of(one)[:2] == ("heals", "n2 answers late; reads and writes go on.")
 
 
 def test_killed_node_is_reported_as_down_and_not_as_hanging() -> None:
     """A killed node seems to hang briefly, because its sockets close after its memory is freed."""
     dying, gone = ([node("n1"), one, node("n3")] for one in (silent("n2"), down("n2")))
-    for looks, state in (([dying], "up"), ([dying, gone], "down"), ([dying, dying, gone], "down")):
+    for looks, state in (
+        ([dying], "late"),
+        ([dying, gone], "down"),
+        ([dying, dying, gone], "down"),
+    ):
         history = watched(UP, UP, *looks)
         summary = summary_of(history)
         assert summary is not None and summary.members[1].state == state
-        assert [run[1] for run in summary_json(history)["runs"]["n2"]] == ["up", "down"][
-            : len(looks)
-        ]
+        assert [run[1] for run in summary_json(history)["runs"]["n2"]] == ["up", state]
         events = ["n2 does not answer any more"] if state == "down" else []
         assert [event.text for event in summary.events] == events
 
@@ -317,14 +294,14 @@ def test_events_describe_node_kill_and_recovery() -> None:
         "n2's process ended",
         "n2 was started again and reads its data back",
         "n2 is back after 3 s",
-        "n2 has caught up: it got 70 copies that others kept for it",
+        "n2 has caught up: it got 70 writes by hinted handoff",
     ]
     assert [round(at) for at, _ in events] == [2, 4, 5, 6]
 
 
 def test_process_replaced_between_samples_is_reported() -> None:
     history = watched(UP, UP, [node("n1"), again("n2"), node("n3")])
-    assert texts(history) == [(2, "n2's process ended, and another one took over at once")]
+    assert texts(history) == [(2, "n2's process ended, and another one took over")]
 
 
 def test_unreachable_node_is_not_reported_as_crashed() -> None:
@@ -404,16 +381,16 @@ def test_progress_estimate_omits_the_time_left_if_the_samples_cannot_predict_it(
 def test_summary_shows_the_writes_and_time_remaining_in_a_hinted_handoff() -> None:
     kept = [[node("n1", hints={"n2": 600 - 50 * s}), node("n2"), node("n3")] for s in range(9)]
     [heal] = healing(watched(*kept))
-    assert (heal.what, heal.much) == ("Writes for n2", "200 left")
-    assert (heal.takes, heal.more) == ("about 4 s to go", "kept by n1, on their way home")
+    assert (heal.what, heal.much) == ("Hints for n2", "200 left")
+    assert (heal.takes, heal.more) == ("about 4 s to go", "kept by n1, being handed off")
 
 
 def test_summary_shows_the_keys_to_recover_and_the_pending_hints_of_a_node_that_is_down() -> None:
     history = watched(UP, *[[node("n1", hints={"n2": 9}), down("n2"), node("n3")]] * 5)
     away, writes = healing(history)
-    assert away[:3] == ("n2 is away", "for 4 s", "until it is started again")
-    assert away.more == "it has 10 keys to read back"
-    assert writes[:4] == ("Writes for n2", "9", "until n2 is back", "kept by n1")
+    assert away[:3] == ("n2 is down", "for 4 s", "until it runs and can be reached")
+    assert away.more == "a restart reads 10 keys back"
+    assert writes[:4] == ("Hints for n2", "9", "until n2 is back", "kept by n1")
 
 
 def test_hanging_node_shows_pid_of_its_process() -> None:
@@ -441,8 +418,8 @@ def test_nearly_full_memory_is_shown_with_the_time_left_and_advice() -> None:
 def test_time_of_last_replica_comparison_is_shown() -> None:
     young = [node("n1", owned=3, repair={"round_s": None}), node("n2", owned=3, repair={})]
     old = [node("n1", owned=3, repair={"round_s": 90.0}), node("n2", repair={"round_s": None})]
-    assert compared(watched(young)) == "not yet since the start"
-    assert compared(watched(old)) == "all within the last 90 s"
+    assert compared(watched(young)) == "no full round since the start"
+    assert compared(watched(old)) == "all copies compared within the last 90 s"
 
 
 # ---- outliers
@@ -564,7 +541,7 @@ def test_page_and_metrics_show_missed_writes_with_the_estimate_of_the_node() -> 
 
 
 @pytest.mark.parametrize(("waiting", "is_starved"), [("n1", True), ("n2", True), ("n3", False)])
-def test_silent_node_on_an_overloaded_machine_lacks_processor_time(waiting, is_starved) -> None:
+def test_silent_node_on_a_busy_machine_may_still_be_paused(waiting, is_starved) -> None:
     history = History()
     for second in range(10):
         n2 = node("n2", machine="a") if second < 5 else NodeStatus("n2", "silent", machine="a")
@@ -572,7 +549,7 @@ def test_silent_node_on_an_overloaded_machine_lacks_processor_time(waiting, is_s
         waited = {"dynamo_loop_starved_seconds_total": [[0.8 * second]]}
         metrics = {one.name: waited for one in nodes if one.name == waiting and one.pid}
         history.add(sample(1000.0 + second, *nodes, metrics=metrics))
-    said = "n2 lacks CPU time" if is_starved else "n2 is silent"
     [heal] = healing(history)
-    assert health_of(history).sentence.startswith(said) and heal.what == said
-    assert "kill" not in heal.more
+    assert health_of(history).sentence.startswith("n2 is silent")
+    assert heal.more.startswith("it lacks CPU time, or is paused (pid 102)")
+    assert heal.more.endswith("its machine is busy") == is_starved

@@ -1,8 +1,9 @@
 // Draws request rates, latencies, member states and events on one time axis.
 
-import {brief, kind, latency, stateAt, svg, word} from "./parts.js";
+import {brief, counted, kind, latency, stateAt, svg, word} from "./parts.js";
 
 const SHORTEST_S = 30, LATE_S = 3, LANE = 16, MOST_LANES = 12;
+const SHORT_NAME = 5, NAME_LINE = 12;  // a longer name gets a line of its own, above its lane
 const STEPS = [5, 10, 15, 30, 60, 120, 300, 600, 1200];  // seconds between two labels of the axis
 
 // Resample the last `range` seconds into `many` bins; `join` merges the values within a bin.
@@ -67,7 +68,8 @@ export function draw(host, summary, seconds, wanted, moment) {
   const lateTop = rateTop + rateHeight + 30, lateHeight = narrow ? 72 : 88;
   const laneTop = lateTop + lateHeight + 18;
   const [names, others] = lanes(summary, range);
-  const laneEnd = laneTop + (names.length + (others ? 1 : 0)) * LANE, height = laneEnd + 22;
+  const above = names.some(name => name.length > SHORT_NAME) ? NAME_LINE : 0;
+  const laneEnd = laneTop + names.length * (LANE + above) + (others ? LANE : 0), height = laneEnd + 22;
   const time = at => left + (at - end + range) / range * inner;
   const many = Math.floor(Math.min(range, inner / 1.5)), x = i => (left + (i + .5) / many * inner).toFixed(1);
   const get = (name, join) => places({at: seconds.at, numbers: seconds[name]}, range, end, many, join);
@@ -103,12 +105,19 @@ export function draw(host, summary, seconds, wanted, moment) {
   // request rates
   const reads = get("reads", mean), writes = get("writes", mean), failed = get("failed", most);
   const sums = reads.map((number, i) => number === null ? null : number + (writes[i] || 0));
-  const top = ceiling(1.05 * Math.max(9, ...sums)), y = number => (rateTop + rateHeight * (1 - number / top)).toFixed(1);
+  // The nodes' own count is several times larger, so it is drawn only if the coordinators miss requests.
+  const served = get("at_nodes", mean), missed = served.filter((number, i) => number && !sums[i]).length * range / many;
+  const atNodes = summary.now.at_nodes !== null || missed > LATE_S ? served : [];
+  const top = ceiling(1.05 * Math.max(9, ...sums, ...atNodes)), y = number => (rateTop + rateHeight * (1 - number / top)).toFixed(1);
   for (const number of [0, top / 2, top]) {
     out.push(svg("path", {class: "rule", d: `M${left} ${y(number)}h${inner}`}), text(left - 6, +y(number) + 4, brief(number), "", "end"));
   }
   out.push(svg("path", {class: "reads", d: path(reads, x, y, () => 0)}), svg("path", {class: "writes", d: path(sums, x, y, i => reads[i])}));
   const keys = [["reads", "reads"], ["writes", "writes"]];
+  if (atNodes.length) {
+    keys.push([narrow ? "nodes" : "at the nodes", "at-nodes"]);
+    out.push(svg("path", {class: "at-nodes", d: path(atNodes, x, y)}));
+  }
   if (failed.some(number => number)) {
     keys.push(["failed", "failed"]);
     const bars = failed.map((number, i) => number ? `M${x(i)} ${y(0)}V${Math.min(y(number), y(0) - 6)}` : "").join("");
@@ -127,11 +136,11 @@ export function draw(host, summary, seconds, wanted, moment) {
 
   // members' states
   names.forEach((name, i) => {
-    const at = laneTop + i * LANE + LANE / 2, runs = summary.runs[name];
-    out.push(text(left - 6, at + 4, name.length > 6 ? `${name.slice(0, 5)}…` : name, "ink", "end"));
+    const at = laneTop + (i + 1) * (LANE + above) - LANE / 2, runs = summary.runs[name];
+    out.push(above ? text(narrow ? 0 : left, at - 9, name, "ink over") : text(left - 6, at + 4, name, "ink", "end"));
     runs.forEach(([since, state], k) => {
       const until = k + 1 < runs.length ? runs[k + 1][0] : end, from = Math.max(time(since), left);
-      if (until < end - range || state === "left" || state === "removed") return;
+      if (until < end - range || ["left", "removed", "unknown"].includes(state)) return;
       const thick = {up: 3, away: 12, other: 8}[kind(state)];
       const bar = svg("rect", {x: from, y: at - thick / 2, width: Math.max(state === "up" ? 0 : 3, time(until) - from), height: thick,
         class: `lane ${kind(state)} ${state}`});
@@ -151,7 +160,7 @@ export function draw(host, summary, seconds, wanted, moment) {
     rows[row] = start + long;
     out.push(text(start, 10 + row * 14, event.label, `event ${event.level}`));
   }
-  out.push(...legend(rateTop - 10, "Requests a second", keys), ...legend(lateTop - 10, "Latency", [["half within", "p50"], ["99 % within", "p99"]]));
+  out.push(...legend(rateTop - 10, narrow ? "Per s" : "Attempts a second", keys), ...legend(lateTop - 10, "Latency", [["p50", "p50"], ["p99", "p99"]]));
   if (moment !== null && moment >= end - range) out.push(svg("path", {class: "cursor", d: `M${time(moment)} ${rateTop - 6}V${laneEnd}`}));
   host.replaceChildren(svg("svg", {width, height, viewBox: `0 0 ${width} ${height}`, "aria-hidden": true}, ...out));
   host.field = {left, inner, range, end};
@@ -169,8 +178,10 @@ export function reading(summary, seconds, moment) {
   if (moment !== null) while (place > 0 && seconds.at[place] > moment + .5) place--;
   const said = [], number = name => seconds[name][place] ?? null;
   if (moment !== null && (place < 0 || Math.abs(seconds.at[place] - moment) > 2)) return "nobody watched";
-  if (number("reads") !== null) said.push(`${brief(number("reads"))} read, ${brief(number("writes"))} written a second`);
-  if (number("p99_s") !== null) said.push(`99 % within ${latency(number("p99_s")).join(" ")}`);
+  const isCounted = number("reads") + number("writes") > 0, isMissed = number("at_nodes") && (summary.now.at_nodes !== null || !isCounted);
+  if (number("reads") !== null && (isCounted || !isMissed)) said.push(`${counted(number("reads"), "read", brief)} and ${counted(number("writes"), "write", brief)} a second`);
+  if (isMissed) said.push(`${counted(number("at_nodes"), "request", brief)} a second at the nodes`);
+  if (number("p99_s") !== null) said.push(`p99 ${latency(number("p99_s")).join(" ")}`);
   if (number("failed")) said.push(`${brief(Math.ceil(number("failed")))} failed`);
   const at = moment ?? summary.at, away = Object.keys(summary.runs).filter(name => !["up", "", "left", "removed"].includes(stateAt(summary.runs[name], at)));
   if (away.length > 4) said.push(`${away.length} members not up`);

@@ -6,8 +6,9 @@ import {$, brief, clock, count, counted, element, fill, kind, latency, rate, say
 
 const HOUR_S = 3600, PATIENCE_MS = 5000;
 const SIGNS = {good: "M12 2a10 10 0 1 0 .01 0ZM7 12.5l3.5 3.5 6.5-7.5", heals: "M12 2a10 10 0 1 0 .01 0ZM12 7v10M7 12h10",
-  warn: "M12 2.5L22.5 21h-21ZM12 9v6M12 17.2v1.3", bad: "M12 2a10 10 0 1 0 .01 0ZM8 8l8 8M16 8l-8 8", away: "M12 2a10 10 0 1 0 .01 0ZM7 12h10"};
-const view = {summary: null, seconds: null, range: 120, pinned: null, pointed: null, lostSince: null, problem: ""};
+  warn: "M12 2.5L22.5 21h-21ZM12 9v6M12 17.2v1.3", bad: "M12 2a10 10 0 1 0 .01 0ZM8 8l8 8M16 8l-8 8", away: "M12 2a10 10 0 1 0 .01 0ZM7 12h10",
+  unknown: "M12 2a10 10 0 1 0 .01 0ZM9 9.5a3 3 0 1 1 3 3v1.5M12 17v.5"};
+const view = {summary: null, seconds: null, range: 120, pinned: null, pointed: null, lostSince: null, answeredAt: 0, problem: ""};
 const moment = () => view.pointed ?? view.pinned;
 
 // ---- fetching
@@ -23,6 +24,7 @@ async function ask() {
     if (!reply.ok) throw new Error(reply.status);
     const summary = await reply.json();
     view.lostSince = null;
+    view.answeredAt = Date.now();
     view.problem = summary.is_blind ? `Cannot watch the cluster: ${summary.problem}`
       : summary.at ? "" : summary.problem && `Waiting for the cluster: ${summary.problem}`;
     if (summary.at) take(summary);
@@ -49,28 +51,46 @@ function take(summary) {
   view.summary = summary;
   if (summary.ended) choose(ranges.find(range => range.dataset.seconds >= summary.at - summary.began_at) ?? ranges.at(-1));  // show the whole recording
 }
-document.addEventListener("visibilitychange", ask);
+document.addEventListener("visibilitychange", () => { show(); ask(); });
 
 // ---- rendering
 
+// Return why the last summary says nothing about the present, or "".
+function doubt() {
+  if (view.summary?.ended) return view.summary.ended;
+  if (view.lostSince === null) return view.problem || (view.summary && Date.now() - view.answeredAt > 2 * PATIENCE_MS ? "Asking again …" : "");
+  return view.refused ? "This address is refused: open the one that was printed, whole."
+    : `No answer since ${clock(view.lostSince)}: the program that serves this page has ended, or cannot be reached. It is tried again every second.`;
+}
+
+// Return the summary to draw. Of an outdated one, only the past is left.
+function known() {
+  const {summary} = view;
+  if (!summary || !doubt()) return summary;
+  const verdict = {level: "unknown", sentence: "The cluster's state is unknown.", more: `It was last seen at ${clock(summary.at)}.`};
+  const members = summary.members.map(({name, role}) => ({name, role, state: "unknown", label: "", odd: {}}));
+  const healing = [{what: "Unknown", much: "", share: null}];
+  const now = {reads: null, p99_s: null, at_nodes: null};
+  return {...summary, verdict, members, now, totals: null, redis: null, healing, compared: "", is_healthy: false};
+}
+
 function show() {
-  const {summary, lostSince} = view;
-  const lost = summary?.ended || (lostSince === null ? view.problem : view.refused ? "This address is refused: open the one that was printed, whole."
-    : `No answer since ${clock(lostSince)}: the program that serves this page has ended, or cannot be reached. It is tried again every second.`);
+  const summary = known(), lost = doubt();
   if (!summary) return say($("sentence"), lost || "Asking the members …");
   document.querySelector("main").classList.remove("waiting");
   $("lost").hidden = !lost;
   say($("lost"), lost);
-  document.body.classList.toggle("stale", Boolean(lost) && !summary.ended);
   const {n, r, w, partitions, durability, encrypted} = summary.settings;
   say($("name"), summary.name);
-  say($("shape"), `N=${n} R=${r} W=${w} · ${count(partitions)} partitions · ${durability}${encrypted ? " · encrypted" : ""}`);
+  say($("shape"), `N=${n} R=${r} W=${w} · ${count(partitions)} partitions · durability: ${durability}${encrypted ? " · encrypted" : ""}`);
   say($("clock"), clock(summary.at));
   $("verdict").dataset.level = summary.verdict.level;
   $("sign").setAttribute("d", SIGNS[summary.verdict.level]);
   say($("sentence"), summary.verdict.sentence);
   say($("more"), summary.verdict.more);
-  document.title = `${{good: "", heals: "", away: "✕ "}[summary.verdict.level] ?? "▲ "}${summary.name}: ${summary.verdict.sentence}`;
+  // A hidden tab fetches nothing, so its title must not tell a state.
+  const mark = {good: "", heals: "", away: "✕ ", unknown: "? "}[summary.verdict.level] ?? "▲ ";
+  document.title = document.hidden ? summary.name : `${mark}${summary.name}: ${summary.verdict.sentence}`;
   tiles(summary);
   redis(summary);
   timeline();
@@ -78,20 +98,33 @@ function show() {
   heals(summary);
 }
 
-function tiles({now, members, verdict, at, began_at}) {
-  const isKnown = now.reads !== null, isAsked = members.some(({role, state}) => role === "coordinator" && kind(state) !== "away");
-  const none = isKnown ? "no request just now" : verdict.level === "away" ? "nobody answers" : !isAsked ? "no coordinator answers"
-    : at === began_at ? "known in a second" : "these members do not count";
-  const how = now.reads + now.writes < 9.95 ? rate : brief;  // the same format for both
-  const [late, unit] = now.p99_s === null ? ["–", ""] : latency(now.p99_s);
-  const full = members.flatMap(({name, memory, disk}) => [[memory, `memory of ${name}`], [disk, `disk of ${name}`]]).filter(([part]) => part !== null);
-  const [fullest, whose] = full.sort((a, b) => Math.round(100 * b[0]) - Math.round(100 * a[0]))[0] || [null, "nobody says it"];
-  const rows = [
-    ["Requests", isKnown ? rate(now.reads + now.writes) : "–", isKnown ? "a second" : "", isKnown ? `${counted(now.reads, "read", how)}, ${counted(now.writes, "write", how)}` : none],
-    ["99 % within", late, unit, now.p50_s === null ? none : `half within ${latency(now.p50_s).join(" ")}`],
-    ["Failed", isKnown ? count(now.failed) : "–", isKnown ? "in a minute" : "", isKnown && now.ended ? `of ${counted(now.ended, "request", brief)}` : none],
-    ["Fullest", fullest === null ? "–" : share(fullest), "", whose],
+// Each of these returns tiles as [heading, number, unit, note].
+function totalTiles({totals}) {
+  if (!totals) return [["Nodes", "–", "", "unknown"], ["Keys", "–", "", "unknown"]];
+  const {keys, exact_keys} = totals, about = totals.is_estimate ? "~" : "", how = keys < 1e7 ? count : brief;
+  return [
+    ["Nodes", count(totals.nodes_up), `of ${count(totals.nodes)} up`, `${totals.coordinators_up} of ${counted(totals.coordinators, "coordinator")} up`],
+    keys === null ? ["Keys", "–", "", "no node reports them"] : ["Keys", about + how(keys), "", exact_keys ? `${about}${how(exact_keys)} of them exact` : "none of them exact"],
   ];
+}
+
+function loadTiles({now, totals}) {
+  const isKnown = now.reads !== null, sum = now.reads + now.writes, how = sum < 9.95 ? rate : brief;  // the same format for both
+  const none = !totals ? "unknown" : now.at_nodes !== null ? "only the clients know" : isKnown ? "no request just now"
+    : totals.coordinators_up ? "not measured yet" : "no coordinator answers";
+  const refused = now.refused ? `; ${brief(now.refused)} refused` : "";
+  return [
+    now.at_nodes !== null ? ["Requests at the nodes", rate(now.at_nodes), "a second", `${rate(sum)} at coordinators`]
+      : isKnown ? ["Attempts", rate(sum), "a second", `${counted(now.reads, "read", how)}, ${counted(now.writes, "write", how)}`] : ["Attempts", "–", "", none],
+    now.p99_s === null ? ["Latency p99", "–", "", none] : ["Latency p99", ...latency(now.p99_s), `p50 ${latency(now.p50_s).join(" ")}`],
+    isKnown && now.ended ? ["Failed attempts", count(now.failed), "in a minute", `of ${brief(now.ended)}${refused}`] : ["Failed attempts", "–", "", none],
+  ];
+}
+
+function tiles(summary) {
+  const full = summary.members.flatMap(({name, memory, disk}) => [[memory, `memory of ${name}`], [disk, `disk of ${name}`]]).filter(([part]) => part != null);
+  const [fullest, whose] = full.sort((a, b) => Math.round(100 * b[0]) - Math.round(100 * a[0]))[0] || [null, "unknown"];
+  const rows = [...totalTiles(summary), ...loadTiles(summary), ["Fullest", dash(fullest, share), "", whose]];
   fill($("tiles"), rows, () => element("div", {}, element("dt"), element("dd", {}, element("b"), element("span")), element("dd")), (tile, [what, number, of, more]) => {
     say(tile.children[0], what);
     say(tile.children[1].children[0], number);
@@ -109,10 +142,10 @@ function redis({redis}) {
 }
 
 function timeline() {
-  const {summary, seconds, range} = view, at = moment();
+  const {seconds, range} = view, summary = known(), at = moment();
   if (!summary) return;
   chart.draw($("chart"), summary, seconds, range, at);
-  const said = chart.reading(summary, seconds, at), when = at === null ? "Now" : clock(at);
+  const said = chart.reading(summary, seconds, at), when = at === null && !doubt() ? "Now" : clock(at ?? summary.at);
   $("reading").replaceChildren(element("b", {}, when), ` ${said}`);
   $("now").hidden = view.pinned === null;
   const slider = {valuemin: -range, valuemax: 0, valuenow: at === null ? 0 : Math.round(at - summary.at), valuetext: `${when}: ${said}`};
@@ -125,24 +158,25 @@ function timeline() {
     row.className = event?.level ?? "";
     say(button.children[0], event ? clock(event.at) : "");
     say(button.children[1], event ? event.text : "Nothing: no member came, went or failed.");
-    button.onclick = () => { view.pinned = Math.round(event.at); timeline(); };
+    button.onclick = () => { view.pinned = event.last_at || event.at; timeline(); };
   });
-  ring.draw(summary, at);
+  ring.draw(summary);
 }
 
-const ODD = {p99_s: "answers late", fsync_s: "has a slow disk", busy: "has much more to do"};
-const dash = (value, how) => value === null ? "–" : how(value);
+const ODD = {p99_s: "is slow", fsync_s: "has a slow disk", busy: "has much more to do"};
+const dash = (value, how) => value == null ? "–" : how(value);
 const COLUMNS = [  // [heading, cell text, outlier metric, hidden on narrow screens]
   ["Requests/s", row => dash(row.rate, rate)],
-  ["99 % within", row => dash(row.p99_s, one => latency(one).join(" ")), "p99_s"],
+  ["p99", row => dash(row.p99_s, one => latency(one).join(" ")), "p99_s"],
   ["Busy", row => dash(row.busy, share), "busy"],
-  ["Fsync", row => dash(row.fsync_s, one => latency(one).join(" ")), "fsync_s", true],
+  ["Fsync p99", row => dash(row.fsync_s, one => latency(one).join(" ")), "fsync_s", true],
   ["Keys", row => (row.keys_estimated ? "~" : "") + dash(row.keys, brief), "", true],
+  ["Exact keys", row => dash(row.exact_keys, brief), "", true],
   ["Live data", row => dash(row.live, size), "", true],
   ["Dead data", row => dash(row.dead, size), "", true],
   ["Memory", row => dash(row.memory, share), "", true],
   ["Disk", row => dash(row.disk, share), "", true],
-  ["Kept for others", row => dash(row.hints, count), "", true],
+  ["Hints", row => dash(row.hints, count), "", true],
 ];
 
 function members({members}) {
@@ -150,11 +184,11 @@ function members({members}) {
   say($("odd"), odd.slice(0, 2).join(", "));
   // If there are many members, those with a problem come first.
   const order = members.length > 12 ? [...members].sort((a, b) => concern(b) - concern(a)) : members;
-  const known = COLUMNS.map(([, tell]) => members.some(row => tell(row) !== "–"));  // omit columns without any value
+  const isUsed = COLUMNS.map(([, tell]) => members.some(row => tell(row) !== "–"));  // omit columns without any value
   fill($("heads"), ["Member", "State", ...COLUMNS.map(column => column[0])], () => element("th", {scope: "col"}), (head, text, place) => {
     say(head, text);
     head.className = COLUMNS[place - 2]?.[3] ? "wide" : "";
-    head.hidden = place > 1 && !known[place - 2];
+    head.hidden = place > 1 && !isUsed[place - 2];
   });
   fill($("rows"), order, () => element("tr", {}, element("th", {scope: "row"}), element("td"), ...COLUMNS.map(() => element("td"))), (line, row) => {
     line.className = kind(row.state);
@@ -166,16 +200,16 @@ function members({members}) {
     COLUMNS.forEach(([, tell, what, wide], place) => {
       const cell = line.children[place + 2];
       say(cell, tell(row));
-      cell.hidden = !known[place];
+      cell.hidden = !isUsed[place];
       cell.className = `${wide ? "wide" : ""} ${what in row.odd ? "odd" : ""}`;
     });
   });
 }
 const concern = row => (kind(row.state) !== "up") * 2 + (Object.keys(row.odd).length > 0);
 
-function heals({healing, compared, verdict}) {
-  const rows = healing.length || verdict.level === "away" ? healing : [{what: "Nothing is missing", much: "", takes: "", more: "every copy is where it belongs", share: null}];
-  const all = compared ? [...rows, {what: "Comparison of all copies", much: "", takes: "", more: compared, share: null}] : rows;
+function heals({healing, compared, is_healthy}) {
+  const rows = healing.length || !is_healthy ? healing : [{what: "Nothing is missing", much: "", takes: "", more: "every copy is where it belongs", share: null}];
+  const all = compared ? [...rows, {what: "Repair (anti-entropy)", much: "", takes: "", more: compared, share: null}] : rows;
   fill($("heals"), all, () => element("div", {}, element("dt"), element("dd"), element("dd", {class: "bar"}, element("i")), element("dd")), (row, heal) => {
     say(row.children[0], heal.what);
     say(row.children[1], heal.much);

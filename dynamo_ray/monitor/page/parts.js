@@ -52,13 +52,12 @@ export const clock = (at, withSeconds = true) => new Date(at * 1000).toLocaleTim
 
 // ---- member states: each has a shape as well as a colour, for colour-blind users
 
-export const AWAY = new Set(["down", "recovering", "silent"]);
-export const WORDS = {recovering: "reads its data back", suspected: "not heard by all",
-  full: "memory full"};
-const FORMS = {up: "M5 1a4 4 0 1 0 .01 0Z", away: "M1.5 1.5l7 7M8.5 1.5l-7 7", other: "M5 1l4.5 8h-9Z"};
+const OTHER = new Set(["full", "read-only", "suspected", "late", "unreachable"]);
+const WORDS = {recovering: "reads its data back", suspected: "not heard by all", full: "memory full", unreachable: "unreachable from here"};
+const FORMS = {up: "M5 1a4 4 0 1 0 .01 0Z", away: "M1.5 1.5l7 7M8.5 1.5l-7 7", other: "M5 1l4.5 8h-9Z", unknown: "M1 4h8v2h-8Z"};
 
-export const plain = state => state.split(" ")[0];
-export const kind = state => plain(state) === "up" ? "up" : AWAY.has(plain(state)) ? "away" : "other";
+const plain = state => state.split(" ")[0];
+export const kind = state => ["up", "unknown"].includes(state) ? state : OTHER.has(plain(state)) ? "other" : "away";
 export const word = state => WORDS[plain(state)] || state;
 export const sign = state => svg("svg", {class: `sign ${kind(state)}`, viewBox: "0 0 10 10", "aria-hidden": true},
   svg("path", {d: FORMS[kind(state)]}));

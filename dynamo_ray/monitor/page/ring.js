@@ -1,20 +1,25 @@
 // Draws the ring, with a sector for each partition and a cell for each copy. It uses a canvas,
 // because there may be twelve thousand cells.
 
-import {$, AWAY, count, element, fill, kind, plain, say, sign, stateAt, word} from "./parts.js";
+import {$, count, element, fill, kind, say, sign, word} from "./parts.js";
 
-const ring = {owners: [], nodes: [], states: [], partition: null, node: null, held: null};
+const ring = {owners: [], nodes: [], members: [], partition: null, node: null, held: null};
 const canvas = $("ring").querySelector("canvas");
 
-// Draw the current owners, coloured by their states at time `moment` (null for now).
-export function draw(summary, moment) {
-  if (summary.owners && ring.drawn !== summary.ring) Object.assign(ring, {drawn: summary.ring, owners: summary.owners, nodes: summary.nodes, partition: null});
+// Draw the current owners, coloured by their current states.
+export function draw(summary) {
+  if (summary.owners && ring.drawn !== summary.ring) {
+    const node = summary.nodes.indexOf(ring.nodes[ring.node]);  // the chosen node may have another place now
+    Object.assign(ring, {drawn: summary.ring, owners: summary.owners, nodes: summary.nodes, partition: null, held: null, node: node < 0 ? null : node});
+  }
   ring.settings = summary.settings;
-  ring.states = ring.nodes.map(name => stateAt(summary.runs[name], moment ?? summary.at) || "up");
+  ring.members = ring.nodes.map(name => summary.members.find(member => member.name === name));
+  ring.states = ring.members.map(member => member.state);
   fill($("nodes"), ring.nodes, make, (button, name, place) => {
     if (button.lastChild.data !== name || button.dataset.state !== ring.states[place]) {
       button.replaceChildren(sign(ring.states[place]), name);
       button.dataset.state = ring.states[place];
+      button.title = word(ring.states[place]);
     }
     button.setAttribute("aria-pressed", ring.node === place);
   });
@@ -43,7 +48,8 @@ function show() {
   table();
 }
 
-const isUp = node => !AWAY.has(plain(ring.states[node])) && plain(ring.states[node]) !== "suspected";
+const isUp = node => ring.members[node].is_up;
+const isUnknown = () => ring.states.includes("unknown");
 
 function copiesUp() {  // element i is the number of partitions with i copies up
   const found = Array.from({length: (ring.settings?.n || 0) + 1}, () => 0);
@@ -60,16 +66,17 @@ function told() {
     const held = ring.owners.filter(owners => owners.includes(ring.node)).length;
     return {much: count(held), what: `partitions have a copy on ${ring.nodes[ring.node]}`};
   }
+  if (isUnknown()) return {much: count(ring.owners.length), what: "partitions, in an unknown state"};
   const up = copiesUp(), n = ring.settings?.n, lacking = ring.owners.length - (up[n] || 0);
-  if (lacking) return {much: count(lacking), what: `of ${count(ring.owners.length)} partitions lack a copy just now`};
+  if (lacking) return {much: count(lacking), what: `of ${count(ring.owners.length)} partitions have a copy that is not up`};
   return {much: count(ring.owners.length), what: `partitions with ${n} ${n === 1 ? "copy" : "copies"} each`};
 }
 
 function table() {
   const up = copiesUp(), {n, r, w} = ring.settings;
-  const means = copies => copies === n ? "all owners" : copies >= r && copies >= w ? "reads and writes go on"
-    : copies >= r ? "writes need stand-ins" : copies ? "reads may miss writes" : "reads fail";
-  const rows = up.map((partitions, copies) => [copies, partitions]).filter(([copies, partitions]) => partitions || copies === n).reverse();
+  const means = copies => copies === n ? "all owners" : copies >= r && copies >= w ? "enough for R and W"
+    : copies >= r ? "fewer than W" : copies ? "fewer than R" : "no owner";
+  const rows = isUnknown() ? [] : up.map((partitions, copies) => [copies, partitions]).filter(([copies, partitions]) => partitions || copies === n).reverse();
   fill($("up"), rows, () => element("tr", {}, element("th", {scope: "row"}), element("td"), element("td")), (row, [copies, partitions]) => {
     say(row.children[0], `${copies} of ${n} up`);
     say(row.children[1], partitions ? means(copies) : "");
@@ -93,7 +100,7 @@ function paint() {
   const cells = {rest: [], lit: [], other: [], away: []};
   ring.owners.forEach((owners, partition) => owners.forEach((node, copy) => {
     const isMeant = ring.partition === partition || (ring.partition === null && ring.node === node);
-    const isAway = !isUp(node), nobody = ring.partition === null && ring.node === null;
+    const isAway = !isUp(node) && !isUnknown(), nobody = ring.partition === null && ring.node === null;
     const how = isAway && (nobody || isMeant) ? (kind(ring.states[node]) === "away" ? "away" : "other") : isMeant ? "lit" : "rest";
     cells[how].push([partition, copy]);
   }));

@@ -61,7 +61,7 @@ def history_of(*pool) -> History:
 
 
 def screen_of(history: History) -> list[str]:
-    lines = render_screen(summary_of(history), chart_series(history), history.runs, 120)
+    lines = render_screen(summary_of(history), chart_series(history), 120)
     return [" ".join(line.plain.split()) for line in lines]
 
 

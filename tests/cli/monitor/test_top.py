@@ -19,7 +19,7 @@ import pytest
 from cli.monitor.screen import SHOWN_S, render_screen
 from dynamo_ray.admin.status import NodeStatus
 from dynamo_ray.monitor.history import History
-from dynamo_ray.monitor.summary import chart_series, summary_of
+from dynamo_ray.monitor.summary import chart_series, outdated, summary_of
 from tests.cli.conftest import IN_A_PROCESS, ROOT, Command
 from tests.monitor.samples import counts, node, sample
 from tests.support.loopback import Threaded
@@ -41,7 +41,7 @@ def lines_of(history: History, width: int, height: float, ascii_only: bool = Fal
     summary = summary_of(history)
     assert summary is not None
     columns = chart_series(history, summary.at - SHOWN_S)
-    shown = render_screen(summary, columns, history.runs, width, height, ascii_only)
+    shown = render_screen(summary, columns, width, height, ascii_only)
     return [line.plain for line in shown]
 
 
@@ -87,6 +87,20 @@ def test_top_lists_troubled_members_first() -> None:
     assert any(re.fullmatch(r"and \d+ more", line) for line in shown)
 
 
+def test_top_shows_the_numbers_of_nodes_and_keys() -> None:
+    history = History()
+    history.add(sample(1000.0, *(node(f"n{at}", exact={"live_keys": 2}) for at in (1, 2, 3))))
+    assert "  3 of 3 nodes up, 9 keys, 2 of them exact" in lines_of(history, 80, 24)
+
+
+def test_top_shows_no_state_after_a_failed_poll() -> None:
+    history = history_of(3, killed="")
+    lines = render_screen(outdated(summary_of(history), "Why."), chart_series(history), 80)
+    shown = [line.plain for line in lines]
+    assert shown[1:3] == ["? The cluster's state is unknown.", "  Why."]
+    assert " up" not in "".join(shown) and "/s" not in "".join(shown)
+
+
 def test_top_lists_events_with_time() -> None:
     clock = time.strftime("%H:%M:%S", time.localtime(1030))
     assert f"{clock}  n2 does not answer any more" in lines_of(history_of(3), 80, 24)
@@ -97,7 +111,7 @@ def test_top_charts_only_the_time_since_it_began_to_poll() -> None:
     for second in range(31):
         history.add(sample(1000.0 + second, metrics={"c1": counts(50 * second)}))
     shown = lines_of(history, 120, 24)
-    [requests] = [line for line in shown if line.startswith("requests")]
+    [requests] = [line for line in shown if line.startswith("attempts")]
     assert requests.endswith("█" * 30) and "30 s ago" in "".join(shown)
 
 
@@ -111,7 +125,7 @@ def test_top_in_pipe_prints_once(dr: Command, carts: Threaded) -> None:
     done = dr("top")
     assert done.code == 0 and b"\x1b" not in done.out
     text = done.out.decode()
-    assert "All is well" in text and [line for line in text.splitlines() if line.startswith("n5 ")]
+    assert "5 nodes up" in text and [line for line in text.splitlines() if line.startswith("n5 ")]
 
 
 class Terminal:
@@ -161,7 +175,7 @@ def terminal(carts: Threaded) -> Iterator[Terminal]:
 @pytest.mark.slow
 @pytest.mark.parametrize("ending", [b"q", signal.SIGINT, signal.SIGTERM])
 def test_top_restores_terminal_on_exit(terminal: Terminal, ending: bytes | int) -> None:
-    terminal.until(b"All is well")
+    terminal.until(b"nodes up")
     assert termios.tcgetattr(terminal.screen) != terminal.before
     if isinstance(ending, bytes):
         os.write(terminal.screen, ending)
@@ -174,21 +188,21 @@ def test_top_restores_terminal_on_exit(terminal: Terminal, ending: bytes | int) 
 
 @pytest.mark.slow
 def test_top_restores_terminal_while_suspended(terminal: Terminal) -> None:
-    terminal.until(b"All is well")
+    terminal.until(b"nodes up")
     terminal.process.send_signal(signal.SIGTSTP)
     terminal.until(b"\x1b[?1049l")
     _, state = os.waitpid(terminal.process.pid, os.WUNTRACED)
     assert os.WIFSTOPPED(state)
     assert termios.tcgetattr(terminal.screen) == terminal.before
     terminal.process.send_signal(signal.SIGCONT)
-    terminal.until(b"All is well")
+    terminal.until(b"nodes up")
     os.write(terminal.screen, b"q")
     assert terminal.process.wait(60) == 0
 
 
 @pytest.mark.slow
 def test_top_redraws_after_terminal_resize(terminal: Terminal) -> None:
-    terminal.until(b"All is well")
+    terminal.until(b"nodes up")
     terminal.resize(130, 30)
     terminal.process.send_signal(signal.SIGWINCH)
-    assert b"MEMORY" in terminal.until(b"KEPT")
+    assert b"MEMORY" in terminal.until(b"HINTS")

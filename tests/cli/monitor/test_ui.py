@@ -65,7 +65,7 @@ def test_ui_serves_page_until_interrupted(running: subprocess.Popen[str]) -> Non
     link = running.stdout.readline().strip()
     assert link.startswith("http://127.0.0.1:")
     assert '<script type="module" src="page/page.js">' in get(link)
-    assert summary_at(link)["verdict"]["level"] == "good"
+    assert summary_at(link)["totals"]["nodes"] == 5
     running.send_signal(signal.SIGINT)
     assert running.wait(60) == 0
     assert running.communicate()[1].endswith("until you press Ctrl-C:\n")  # no traceback follows
