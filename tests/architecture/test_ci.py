@@ -26,6 +26,7 @@ REAL = ("Makefile", ".ci/run", ".ci/release-check", ".ci/stages", ".ci/when-idle
 FAKE = (
     ".ci/setup .ci/sanitize .ci/install-plain .ci/conda-tool .ci/debian-tool"
     " .venv/bin/python .venv/bin/dynamo-ray .venv/bin/clang-format bin/spin bin/apt-get"
+    " bin/chromium"
 ).split()
 PROGRAM = """#!/usr/bin/env bash
 call="${0##*/} ${*@Q}"
