@@ -4,7 +4,8 @@ from dataclasses import dataclass
 from typing import Any
 
 WIDTH = 24  # width of a Grafana page, in grid units
-SELECTOR = 'cluster="$cluster"'
+SELECTOR = 'cluster="$cluster",namespace=~"$namespace",instance=~"$instance"'
+ALL = {"includeAll": True, "allValue": ".*", "current": {"text": "All", "value": "$__all"}}
 SOURCE = {"type": "prometheus", "uid": "${datasource}"}
 FAILED = 'outcome=~"failed|unknown"'
 NONE = f"0 * sum(dynamo_member_up{{{SELECTOR}}})"  # default of 0, as long as metrics arrive
@@ -268,20 +269,27 @@ def _panel_json(panel: Panel) -> dict[str, Any]:
 
 
 def _variables() -> list[dict[str, Any]]:
-    clusters = "label_values(dynamo_member_up, cluster)"
     return [
         {"name": "datasource", "label": "Data source", "type": "datasource", "query": "prometheus"},
-        {
-            "name": "cluster",
-            "label": "Cluster",
-            "type": "query",
-            "datasource": SOURCE,
-            "query": {"query": clusters, "refId": "clusters"},
-            "definition": clusters,
-            "refresh": 2,  # refresh when the time range changes
-            "sort": 1,
-        },
+        _choice("cluster", "Cluster", ""),
+        # These tell clusters of one name apart. Only "All" also selects series without the label.
+        _choice("namespace", "Namespace", '{cluster="$cluster"}') | ALL,
+        _choice("instance", "Exporter", '{cluster="$cluster",namespace=~"$namespace"}') | ALL,
     ]
+
+
+def _choice(label: str, title: str, among: str) -> dict[str, Any]:
+    query = f"label_values(dynamo_member_up{among}, {label})"
+    return {
+        "name": label,
+        "label": title,
+        "type": "query",
+        "datasource": SOURCE,
+        "query": {"query": query, "refId": label},
+        "definition": query,
+        "refresh": 2,  # refresh when the time range changes
+        "sort": 1,
+    }
 
 
 def _down_annotation() -> dict[str, Any]:

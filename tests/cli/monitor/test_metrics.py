@@ -6,6 +6,7 @@ import re
 import shutil
 import signal
 import socket
+import string
 import subprocess
 import sys
 import time
@@ -105,6 +106,10 @@ def _process(*command: str, **settings: Any) -> Iterator[subprocess.Popen[str]]:
             process.kill()
 
 
+def _with_variables(query: str) -> str:
+    return string.Template(query).safe_substitute(cluster="loopback", namespace=".*", instance=".*")
+
+
 @contextmanager
 def _serving() -> Iterator[tuple[subprocess.Popen[str], str]]:
     """Run `dynamo-ray metrics --listen` and yield its process and URL."""
@@ -184,7 +189,7 @@ def test_prometheus_sees_a_node_die_and_come_back(tmp_path: Path, fragile: Threa
             _until(lambda: "n2" in by_member('ALERTS{alertstate="firing"}'))
             assert "n2" not in by_member("dynamo_keys"), "a down node must not export stale metrics"
             [mark] = dashboard()["annotations"]["list"]
-            marked = by_member(mark["expr"].replace("$cluster", "loopback"))
+            marked = by_member(_with_variables(mark["expr"]))
             assert marked["n2"] == "1", "Grafana annotates only values above 0"
             assert by_member("up") == {"": "1"}
             fragile.run(fragile.cluster.start_node("n2", first_start=False))
@@ -192,7 +197,7 @@ def test_prometheus_sees_a_node_die_and_come_back(tmp_path: Path, fragile: Threa
             for panel in dashboard()["panels"]:
                 lines = []
                 for target in panel.get("targets", ()):
-                    query = target["expr"].replace("$cluster", "loopback")
+                    query = _with_variables(target["expr"])
                     found = rows(query.replace("$__rate_interval", "1m"))
                     lines += [_legend(target["legendFormat"], row["metric"]) for row in found]
                     assert len(found) == 1 or panel["type"] != "stat", query
