@@ -21,8 +21,10 @@ FROM $BASE
 COPY --from=build /usr/bin/tini-static /usr/local/bin/tini
 COPY --from=build /opt/dynamo-ray /opt/dynamo-ray
 # Without this file, a plain `ray start --head` asks the metadata addresses of three clouds.
-RUN useradd --create-home --uid 1000 ray && echo 'max_workers: 0' >/home/ray/ray_bootstrap_config.yaml
-ENV PATH=/opt/dynamo-ray/bin:$PATH HOME=/home/ray RAY_USAGE_STATS_ENABLED=0 RAY_USAGE_STATS_REPORT_URL=
+# A pod may run as any other user, who has no name and must be able to read the file too.
+RUN useradd --create-home --uid 1000 ray && chmod 755 /home/ray \
+    && echo 'max_workers: 0' >/home/ray/ray_bootstrap_config.yaml
+ENV PATH=/opt/dynamo-ray/bin:$PATH HOME=/home/ray USER=ray RAY_USAGE_STATS_ENABLED=0 RAY_USAGE_STATS_REPORT_URL=
 USER 1000
 WORKDIR /home/ray
 ENTRYPOINT ["tini", "--"]

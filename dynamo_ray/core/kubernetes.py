@@ -5,8 +5,9 @@ in the head's pod then brings the store to those values, one `next_step` at a ti
 until the pods that Helm will delete have no nodes, and until no member is being restarted
 (`awaited`). cluster/kubernetes/ does the I/O for both.
 
-New settings restart the members in turn, so that step never runs while Kubernetes replaces pods.
-The loop waits for the rollout, and the hook waits for the loop's mark in the ConfigMap.
+The same loop replaces outdated storage pods (membership/pod_updates.py). New settings restart
+the members in turn, so that step waits until all pods are new, and the hook waits for its mark in
+the ConfigMap.
 """
 
 from collections.abc import Mapping, Sequence
@@ -14,6 +15,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from dynamo_ray.core.release import Release
+from dynamo_ray.core.settings import MIB
 
 JOIN_S = 60.0
 
@@ -23,6 +25,8 @@ class Values(NamedTuple):
 
     digest   identifies all values, also those of the pods
     disks    identifies the sizes and classes of the disks
+    memory   that of a storage pod, such as 8Gi
+    release  the name of the Helm release, which for a dependency is not that of the store
     """
 
     replicas: int
@@ -35,6 +39,8 @@ class Values(NamedTuple):
     redis_port: str
     digest: str = ""
     disks: str = ""
+    memory: str = ""
+    release: str = ""
 
     def pods(self, name: str) -> list[str]:
         """Return the names of the storage pods, which are also their machines' names in Ray."""
@@ -46,6 +52,7 @@ class Image(NamedTuple):
 
     level       the protocol of its dynamo_ray
     ray_token   a short checksum of Ray's token, or "" if it has none
+    user        the id of its user, who owns the files on the disks, or 0 if that is unknown
     """
 
     ray: str
@@ -53,6 +60,7 @@ class Image(NamedTuple):
     version: str
     level: int
     ray_token: str = ""
+    user: int = 0
 
     @property
     def release(self) -> Release:
@@ -74,6 +82,7 @@ class Report(NamedTuple):
     level     the highest protocol that all nodes have had, which their data may need
     digest    that of the values which the head had read when it counted `pods`
     problem   why the store does not match its values yet, or ""
+    used_mib  the memory that the fullest node uses, rounded down
     """
 
     image: Image
@@ -83,6 +92,7 @@ class Report(NamedTuple):
     level: int = 0
     digest: str = ""
     problem: str = ""
+    used_mib: int = 0
 
 
 def refusal(
@@ -97,7 +107,8 @@ def refusal(
             f"r={values.r}, w={values.w}, n={values.n} and replicas={values.replicas} do not fit"
             " together; choose r and w up to n, and n up to replicas"
         )
-    reinstall = f"run `helm uninstall {name} --wait`, which keeps all data, and install again"
+    release = values.release or name
+    reinstall = f"run `helm uninstall {release} --wait`, which keeps all data, and install again"
     if report is None or not report.pods:
         # Nothing tells which pods hold data. Nor could an upgrade mend a first install: it waits
         # for each new pod, and none is ready until all have joined.
@@ -123,6 +134,12 @@ def refusal(
             f"the store has n={report.n} and w={report.w}, which cannot change; keep these values,"
             f" or restore a backup into a new release{afresh}"
         )
+    if image.user and report.image.user not in (0, image.user):
+        return (
+            f"the store's files belong to user {report.image.user}, but the pods would run as"
+            f" {image.user}; set podSecurityContext.runAsUser={report.image.user}, or restore a"
+            f" backup into a new release{afresh}"
+        )
     if image.level < report.level:
         return (
             f"the store's data needs protocol {report.level}, but dynamo-ray {image.version}"
@@ -134,6 +151,33 @@ def refusal(
             f" them out; install with the earlier number and lower it afterwards{afresh}"
         )
     return ""
+
+
+def lack_of_room(limit: int, earlier: int, report: Report | None) -> str:
+    """Return why the nodes' memory must not fall from `earlier` bytes to `limit`, or ""."""
+    if report is None or limit >= earlier or limit > report.used_mib * MIB:
+        return ""
+    return (
+        f"a node uses {report.used_mib:,} MiB, but would get only {limit // MIB:,} MiB and refuse"
+        " new data; keep storage.memory and storage.nodeMemory, or first add replicas or delete"
+        " keys"
+    )
+
+
+def unasked_changes(defaulted: Mapping[str, object], kept: Mapping[str, object]) -> str:
+    """Return why Helm must not use the `defaulted` values in place of those `kept`, or "".
+
+    The chart keeps the values that an upgrade leaves out, unless it is rendered without a
+    connection to Kubernetes, as by `helm template`. It then has only their defaults.
+    """
+    changed = [path for path, value in defaulted.items() if kept.get(path, value) != value]
+    if not changed:
+        return ""
+    earlier = ", ".join(f"{path}={kept[path]!r}" for path in changed)
+    return (
+        f"the store has {earlier}, which would fall back to the defaults, because the chart was"
+        " rendered without a connection to Kubernetes; set each of these values"
+    )
 
 
 def awaited(name: str, values: Values, pods: Pods, report: Report | None, is_applying: bool) -> str:
@@ -175,6 +219,7 @@ class Seen(NamedTuple):
     is_updated      whether all storage pods were made from the current values
     is_ready        whether they are all ready
     has_memory      whether the nodes have been given the current limit of their memory
+    lacks_room      why that limit would stop writes, or ""
     is_applied      whether the other settings of the current values and image have been applied
     is_applying     whether the head's pod has ended in the step that applies them
     has_failed      whether that step has failed
@@ -188,12 +233,14 @@ class Seen(NamedTuple):
     is_updated: bool = True
     is_ready: bool = True
     has_memory: bool = True
+    lacks_room: str = ""
     is_applied: bool = True
     is_applying: bool = False
     has_failed: bool = False
 
 
 class Step(Enum):
+    REPLACE_POD = auto()
     START = auto()
     SET_MEMORY = auto()
     ADD_NODE = auto()
@@ -209,9 +256,9 @@ def next_step(name: str, values: Values, seen: Seen | None) -> tuple[Step, list[
     """Return what to do next, and with which nodes or pods. `seen` is None if no member answers."""
     if seen is None:
         return Step.START, []
-    # A share of the new pods' memory may be too little for the old pods. But no pod becomes ready
-    # while a node is full.
-    if not seen.has_memory and (seen.is_updated or seen.is_full):
+    # A share of the new pods' memory may be too little for the old pods. But a full node needs
+    # its higher limit at once.
+    if not seen.has_memory and not seen.lacks_room and (seen.is_updated or seen.is_full):
         return Step.SET_MEMORY, []
     if seen.is_applying:
         return Step.APPLY_SETTINGS, []
@@ -229,7 +276,7 @@ def next_step(name: str, values: Values, seen: Seen | None) -> tuple[Step, list[
         return Step.FINISH_MOVES, []
     if seen.is_applied:
         return (Step.DONE if seen.has_memory else Step.WAIT), []
-    # New settings restart the members in turn. While Kubernetes replaces pods too, two owners of a
+    # New settings restart the members in turn. While pods are being replaced too, two owners of a
     # key could be down at once. A failed attempt may have left a member stopped, which only the
     # next one starts, so that one does not wait for health.
     is_safe = seen.is_updated and (seen.has_failed or (seen.is_ready and seen.is_healthy))

@@ -52,6 +52,10 @@ ALLOWED = {
         "testing/isolation.py",
     ],
     "Ray's records, if the head cannot use them": ["cluster/kubernetes/head.py:_folder_for_gcs"],
+    "the empty file that a pod's readiness probe looks for": [
+        "cluster/kubernetes/head.py:main",
+        "cluster/kubernetes/health.py:main",
+    ],
     "a second copy of settings that it has just written": ["cluster/directory.py:write_stored"],
     "simulated files": ["sim/virtual/"],
     "no file, but the end of a line of text": ["cli/monitor/screen.py"],

@@ -21,6 +21,7 @@ VALUES = Values(3, 3, 2, 2, "written", "50%", "off", "off")
 IMAGE = Image("2.61.0", "3.13.1", "0.11.0", 14)
 PODS = [f"carts-{ordinal}" for ordinal in range(5)]
 REPORT, RUNNING = Report(IMAGE, PODS[:3], 3, 2, 14), Pods(3)
+OF_USER = IMAGE._replace(user=1000)
 
 
 @pytest.mark.parametrize(
@@ -39,6 +40,8 @@ REPORT, RUNNING = Report(IMAGE, PODS[:3], 3, 2, 14), Pods(3)
         (VALUES, IMAGE, None, RUNNING, "has reported no store"),
         (VALUES, IMAGE, Report(IMAGE), RUNNING, "has reported no store"),
         (VALUES, IMAGE._replace(ray_token="1"), REPORT, RUNNING, "Ray's token"),
+        (VALUES, IMAGE._replace(user=2), REPORT._replace(image=OF_USER), None, "runAsUser=1000"),
+        (VALUES._replace(release="shop"), IMAGE, None, RUNNING, "helm uninstall shop"),
         (VALUES._replace(disks="80Gi"), IMAGE, REPORT, RUNNING, "expand the volume claims"),
     ],
 )

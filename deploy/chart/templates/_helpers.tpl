@@ -1,46 +1,124 @@
-{{/* The labels of one part of the store: include "store.labels" (list . "head") */}}
-{{- define "store.labels" -}}
-{app.kubernetes.io/name: dynamo-ray, app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}, app.kubernetes.io/component: {{ last . }}}
+{{/* The labels of one part of the store: include "dynamo-ray.labels" (list . "head") */}}
+{{- define "dynamo-ray.labels" -}}
+{app.kubernetes.io/name: dynamo-ray, app.kubernetes.io/instance: {{ (first .).Values.name | quote }}, app.kubernetes.io/component: {{ last . }}}
 {{- end }}
 
-{{/* What every pod has. With store.container, it passes Pod Security `restricted`. */}}
-{{- define "store.pod" -}}
+{{/* The labels and annotations of a part's pods: include "dynamo-ray.podMetadata" (list . "head") */}}
+{{- define "dynamo-ray.podMetadata" -}}
+{{- $v := (first .).Values -}}
+labels: {{ merge (print "own: " (include "dynamo-ray.labels" .) | fromYaml).own $v.podLabels | toJson }}
+{{- with $v.podAnnotations }}
+annotations: {{ toJson . }}
+{{- end }}
+{{- end }}
+
+{{/* The fields of the first map, with those of the second in their place. A null removes one. */}}
+{{- define "dynamo-ray.replaced" -}}
+{{- $fields := deepCopy (first .) }}
+{{- range $name, $value := last . }}
+{{- $_ := set $fields $name $value }}
+{{- if kindIs "invalid" $value }}{{ $_ := unset $fields $name }}{{ end }}
+{{- end }}
+{{- toJson $fields }}
+{{- end }}
+
+{{/*
+What every pod has. With dynamo-ray.container, it passes Pod Security `restricted`. It ends with the
+volumes, so that more can follow. The arguments:
+
+  root        the chart's context
+  account     its service account, if it is not the namespace's default
+  usesApi     whether it gets the token of that account
+  place       the values with its own nodeSelector and tolerations
+  affinity    instead of the value of that name
+*/}}
+{{- define "dynamo-ray.pod" -}}
+{{- $v := .root.Values }}
+{{- $place := .place | default dict }}
+{{- /* With another fsGroupChangePolicy, each mount would open the cluster's secret to the group. */}}
+{{- $context := dict "runAsNonRoot" true "seccompProfile" (dict "type" "RuntimeDefault") "fsGroupChangePolicy" "OnRootMismatch" }}
+{{- /* OpenShift assigns the ids, and refuses others. */}}
+{{- if not (.root.Capabilities.APIVersions.Has "security.openshift.io/v1") }}
+{{- $_ := merge $context (dict "runAsUser" 1000 "fsGroup" 1000) }}
+{{- end -}}
 enableServiceLinks: false
-imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
-securityContext:
-  runAsUser: 1000
-  runAsNonRoot: true
-  seccompProfile: {type: RuntimeDefault}
-  fsGroup: 1000
-  # Otherwise each mount would open the file with the cluster's secret to the group.
-  fsGroupChangePolicy: OnRootMismatch
+imagePullSecrets: {{ toJson $v.imagePullSecrets }}
+securityContext: {{ include "dynamo-ray.replaced" (list $context $v.podSecurityContext) }}
+{{- with .account | default $v.serviceAccountName }}
+serviceAccountName: {{ . | quote }}
+{{- end }}
+automountServiceAccountToken: {{ .usesApi | default false }}
+nodeSelector: {{ include "dynamo-ray.replaced" (list $v.nodeSelector ($place.nodeSelector | default dict)) }}
+tolerations: {{ concat $v.tolerations ($place.tolerations | default list) | default list | toJson }}
+{{- with .affinity | default $v.affinity }}
+affinity: {{ toJson . }}
+{{- end }}
+{{- with $v.topologySpreadConstraints }}
+topologySpreadConstraints: {{ toJson . }}
+{{- end }}
+{{- with $v.priorityClassName }}
+priorityClassName: {{ . | quote }}
+{{- end }}
+volumes:
+  - {name: home, emptyDir: {medium: Memory}}
+  {{- if $v.securityContext.readOnlyRootFilesystem }}
+  - {name: tmp, emptyDir: {}}
+  {{- end }}
 {{- end }}
 
-{{/* What every container has. */}}
-{{- define "store.container" -}}
+{{/* What every container has. It ends with the volume mounts, so that more can follow. */}}
+{{- define "dynamo-ray.container" -}}
+{{- $context := dict "allowPrivilegeEscalation" false "capabilities" (dict "drop" (list "ALL")) -}}
 image: {{ required "image is empty; build one from deploy/Dockerfile, and pass --set image=…" .Values.image | quote }}
 imagePullPolicy: {{ .Values.imagePullPolicy }}
-securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+securityContext: {{ include "dynamo-ray.replaced" (list $context .Values.securityContext) }}
 terminationMessagePolicy: FallbackToLogsOnError
+volumeMounts:
+  - {name: home, mountPath: /home/ray/.dynamo_ray}
+  {{- if .Values.securityContext.readOnlyRootFilesystem }}
+  - {name: tmp, mountPath: /tmp}
+  {{- end }}
 {{- end }}
 
 {{/* The command of a container that runs dynamo_ray/cluster/kubernetes/ROLE.py. */}}
-{{- define "store.command" -}}
+{{- define "dynamo-ray.command" -}}
 command: [tini, --, python, -m, dynamo_ray.cluster.kubernetes, {{ . }}]
 {{- end }}
 
-{{- define "store.rayTokenSecret" -}}
-{{ .Values.rayTokenSecret | default (printf "%s-ray" .Release.Name) }}
+{{/* The service account of a part that uses the API: include "dynamo-ray.account" (list . "head") */}}
+{{- define "dynamo-ray.account" -}}
+{{ (first .).Values.serviceAccountName | default (print (first .).Values.name "-" (last .)) }}
 {{- end }}
 
-{{- define "store.metricsSecret" -}}
-{{ .Values.metrics.tokenSecret | default (printf "%s-metrics" .Release.Name) }}
+{{/*
+That account with its role, whose rules must follow. The arguments are the chart's context, the
+annotations and the part.
+*/}}
+{{- define "dynamo-ray.role" -}}
+{{- $root := first . }}
+{{- $name := print $root.Values.name "-" (last .) }}
+{{- $metadata := dict "name" $name "annotations" (index . 1) | toJson }}
+{{- if not $root.Values.serviceAccountName -}}
+apiVersion: v1
+kind: ServiceAccount
+metadata: {{ $metadata }}
+---
+{{ end -}}
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {{ $metadata }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
+subjects: [{kind: ServiceAccount, name: {{ include "dynamo-ray.account" . | quote }}, namespace: {{ $root.Release.Namespace | quote }}}]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {{ $metadata }}
 {{- end }}
 
 {{/* Ray's variables for the head and the storage pods. cluster.yaml gives the reasons. */}}
-{{- define "store.rayVariables" -}}
+{{- define "dynamo-ray.rayVariables" -}}
 - {name: RAY_AUTH_MODE, value: token}
-- {name: RAY_AUTH_TOKEN, valueFrom: {secretKeyRef: {name: {{ include "store.rayTokenSecret" . | quote }}, key: token}}}
+- {name: RAY_AUTH_TOKEN, valueFrom: {secretKeyRef: {name: {{ include "dynamo-ray.rayTokenSecret" . | quote }}, key: token}}}
 - {name: RAY_gcs_rpc_server_reconnect_timeout_s, value: "86400"}
 - {name: RAY_gcs_rpc_server_connect_timeout_s, value: "60"}
 - {name: RAY_health_check_timeout_ms, value: "600000"}
@@ -53,13 +131,13 @@ command: [tini, --, python, -m, dynamo_ray.cluster.kubernetes, {{ . }}]
 - {name: RAY_enable_worker_prestart, value: "0"}
 {{- end }}
 
-{{/* The variable with a token of the store: include "store.token" (list . "read-only-token") */}}
-{{- define "store.token" -}}
-{name: DYNAMO_RAY_TOKEN, valueFrom: {secretKeyRef: {name: {{ (first .).Release.Name }}-tokens, key: {{ last . }}}}}
+{{/* The variable with a token of the store: include "dynamo-ray.token" (list . "read-only-token") */}}
+{{- define "dynamo-ray.token" -}}
+{name: DYNAMO_RAY_TOKEN, valueFrom: {secretKeyRef: {name: {{ (first .).Values.name }}-tokens, key: {{ last . }}}}}
 {{- end }}
 
-{{/* The disk of the head or of a storage pod: include "store.disk" .Values.head */}}
-{{- define "store.disk" -}}
+{{/* The disk of the head or of a storage pod: include "dynamo-ray.disk" .Values.head */}}
+{{- define "dynamo-ray.disk" -}}
 - metadata: {name: data}
   spec:
     accessModes: [ReadWriteOnce]
@@ -70,36 +148,6 @@ command: [tini, --, python, -m, dynamo_ray.cluster.kubernetes, {{ . }}]
 {{- end }}
 
 {{/* A memory limit above the request would make the pod the first to be killed. */}}
-{{- define "store.resources" -}}
+{{- define "dynamo-ray.resources" -}}
 resources: {requests: {cpu: {{ .cpu | quote }}, memory: {{ .memory }}}, limits: {memory: {{ .memory }}}}
-{{- end }}
-
-{{- define "store.digest" -}}
-{{ list .Values .Chart.Version | toJson | sha256sum | trunc 12 }}
-{{- end }}
-
-{{- define "store.disks" -}}
-{{ list .Values.storage.size .Values.storage.storageClass .Values.head.size .Values.head.storageClass | join "," }}
-{{- end }}
-
-{{/* Pods that may share a host take it as their zone, so that a key's copies avoid sharing one. */}}
-{{- define "store.zones" -}}
-{{ ternary "labels" "hosts" (and .Values.storage.readZones .Values.storage.onePerHost) }}
-{{- end }}
-
-{{/* The rules between values, which the schema cannot state. */}}
-{{- define "store.check" -}}
-{{- $v := .Values }}
-{{- if or (gt (len .Release.Name) 36) (not (regexMatch "^[a-z]([-a-z0-9]*[a-z0-9])?$" .Release.Name)) }}
-{{- fail "the release's name cannot name a Service; use at most 36 letters, digits and '-', and begin with a letter" }}
-{{- end }}
-{{- if or (gt (max $v.r $v.w) (int $v.n)) (gt (int $v.n) (int $v.replicas)) }}
-{{- fail "r, w, n and replicas do not fit together; choose r and w up to n, and n up to replicas" }}
-{{- end }}
-{{- if and $v.encryption $v.redisPort }}
-{{- fail "Redis clients cannot use this encryption; set redisPort=0, or encryption=false, which lets values and tokens cross the network in clear text" }}
-{{- end }}
-{{- if and $v.backup.schedule (eq (empty $v.backup.uri) (empty $v.backup.claim)) }}
-{{- fail "a scheduled backup needs one place; set either backup.uri or backup.claim" }}
-{{- end }}
 {{- end }}

@@ -1,9 +1,10 @@
+{{- include "dynamo-ray.values" . }}
 {{- if .Values.metrics.enabled }}
-{{- $labels := include "store.labels" (list . "metrics") }}
+{{- $labels := include "dynamo-ray.labels" (list . "metrics") }}
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}-metrics
+  name: {{ .Values.name }}-metrics
   labels: {{ $labels }}
 spec:
   selector: {{ $labels }}
@@ -12,25 +13,24 @@ spec:
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: {{ .Release.Name }}-metrics
+  name: {{ .Values.name }}-metrics
   labels: {{ $labels }}
 spec:
   selector:
     matchLabels: {{ $labels }}
   template:
     metadata:
-      labels: {{ $labels }}
+      {{- include "dynamo-ray.podMetadata" (list . "metrics") | nindent 6 }}
     spec:
-      {{- include "store.pod" . | nindent 6 }}
-      automountServiceAccountToken: false
+      {{- include "dynamo-ray.pod" (dict "root" .) | nindent 6 }}
       containers:
         - name: metrics
-          {{- include "store.container" . | nindent 10 }}
-          args: [dynamo-ray, metrics, --address, "{{ .Release.Name }}:7400", --listen, "0.0.0.0:20006"]
+          {{- include "dynamo-ray.container" . | nindent 10 }}
+          args: [dynamo-ray, metrics, --address, "{{ .Values.name }}:7400", --listen, ":20006"]
           env:
-            - {{ include "store.token" (list . "read-only-token") }}
-            - {name: DYNAMO_RAY_WATCH_TOKEN, valueFrom: {secretKeyRef: {name: {{ include "store.metricsSecret" . | quote }}, key: token}}}
-          {{- include "store.resources" (dict "cpu" "100m" "memory" "512Mi") | nindent 10 }}
+            - {{ include "dynamo-ray.token" (list . "read-only-token") }}
+            - {name: DYNAMO_RAY_WATCH_TOKEN, valueFrom: {secretKeyRef: {name: {{ include "dynamo-ray.metricsSecret" . | quote }}, key: token}}}
+          {{- include "dynamo-ray.resources" (dict "cpu" "100m" "memory" "512Mi") | nindent 10 }}
           ports: [{name: metrics, containerPort: 20006}]
           readinessProbe: {tcpSocket: {port: metrics}}
 {{- end }}

@@ -1,76 +1,48 @@
-{{- include "store.check" . }}
-{{- $name := .Release.Name }}
-{{- $hooks := "pre-install,pre-upgrade,pre-rollback" }}
-{{- $values := dict "replicas" .Values.replicas "n" .Values.n "r" .Values.r "w" .Values.w "durability" .Values.durability "node_memory" .Values.storage.nodeMemory "encrypt" (ternary "secret" "off" .Values.encryption) "redis_port" (.Values.redisPort | default "off" | toString) "digest" (include "store.digest" .) "disks" (include "store.disks" .) }}
+{{- include "dynamo-ray.values" . }}
+{{- include "dynamo-ray.check" . }}
+{{- $name := .Values.name }}
+{{- $hook := dict "helm.sh/hook" "pre-install,pre-upgrade,pre-rollback" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
+{{- $values := dict "replicas" .Values.replicas "n" .Values.n "r" .Values.r "w" .Values.w "durability" .Values.durability "node_memory" .Values.storage.nodeMemory "encrypt" (ternary "secret" "off" .Values.encryption) "redis_port" (.Values.redisPort | default "off" | toString) "digest" (include "dynamo-ray.digest" .) "disks" (include "dynamo-ray.disks" .) "memory" .Values.storage.memory "release" .Release.Name -}}
 # This hook runs before Helm changes any pod. It refuses what cannot work, makes the random tokens,
 # and waits until the pods that are to be deleted hold no data.
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  name: {{ $name }}-prepare
-  annotations:
-    helm.sh/hook: {{ $hooks }}
-    helm.sh/hook-weight: "-1"
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
-metadata:
-  name: {{ $name }}-prepare
-  annotations:
-    helm.sh/hook: {{ $hooks }}
-    helm.sh/hook-weight: "-1"
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+{{ include "dynamo-ray.role" (list . (merge (dict "helm.sh/hook-weight" "-1") $hook) "prepare") }}
 rules:
   - {apiGroups: [""], resources: [secrets, configmaps], verbs: [create]}
   - {apiGroups: [""], resources: [configmaps], resourceNames: [{{ $name }}-state], verbs: [get, patch]}
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [{{ $name }}-values], verbs: [get]}
   - {apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ $name | quote }}], verbs: [get]}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata:
-  name: {{ $name }}-prepare
-  annotations:
-    helm.sh/hook: {{ $hooks }}
-    helm.sh/hook-weight: "-1"
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}-prepare}
-subjects: [{kind: ServiceAccount, name: {{ $name }}-prepare, namespace: {{ .Release.Namespace | quote }}}]
 ---
 apiVersion: batch/v1
 kind: Job
 metadata:
   name: {{ $name }}-prepare
-  labels: {{ include "store.labels" (list . "prepare") }}
-  annotations:
-    helm.sh/hook: {{ $hooks }}
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
-    helm.sh/hook-output-log-policy: hook-failed
+  labels: {{ include "dynamo-ray.labels" (list . "prepare") }}
+  annotations: {{ merge (dict "helm.sh/hook-output-log-policy" "hook-failed") $hook | toJson }}
 spec:
   backoffLimit: 0
+  # A shrink that takes longer goes on without this Job.
+  activeDeadlineSeconds: 86400
   ttlSecondsAfterFinished: 3600
   template:
     metadata:
-      labels: {{ include "store.labels" (list . "prepare") }}
+      {{- include "dynamo-ray.podMetadata" (list . "prepare") | nindent 6 }}
     spec:
-      {{- include "store.pod" . | nindent 6 }}
-      serviceAccountName: {{ $name }}-prepare
+      {{- include "dynamo-ray.pod" (dict "root" . "account" (include "dynamo-ray.account" (list . "prepare")) "usesApi" true "place" .Values.head) | nindent 6 }}
       restartPolicy: Never
-      nodeSelector: {{ toJson .Values.head.nodeSelector }}
-      tolerations: {{ toJson .Values.head.tolerations }}
       containers:
         - name: prepare
-          {{- include "store.container" . | nindent 10 }}
-          {{- include "store.command" "prepare" | nindent 10 }}
+          {{- include "dynamo-ray.container" . | nindent 10 }}
+          {{- include "dynamo-ray.command" "prepare" | nindent 10 }}
           args:
             - {{ $name | quote }}
             - {{ toJson $values | quote }}
             {{- if not .Values.rayTokenSecret }}
-            - {{ include "store.rayTokenSecret" . }}
+            - {{ include "dynamo-ray.rayTokenSecret" . }}
             {{- end }}
             {{- if and .Values.metrics.enabled (not .Values.metrics.tokenSecret) }}
-            - {{ include "store.metricsSecret" . }}
+            - {{ include "dynamo-ray.metricsSecret" . }}
             {{- end }}
           env:
-            - {name: RAY_AUTH_TOKEN, valueFrom: {secretKeyRef: {name: {{ include "store.rayTokenSecret" . | quote }}, key: token, optional: true}}}
-          {{- include "store.resources" (dict "cpu" "100m" "memory" "256Mi") | nindent 10 }}
+            - {name: DEFAULTED, value: {{ .Values.defaulted | quote }}}
+            - {name: RAY_AUTH_TOKEN, valueFrom: {secretKeyRef: {name: {{ include "dynamo-ray.rayTokenSecret" . | quote }}, key: token, optional: true}}}
+          {{- include "dynamo-ray.resources" (dict "cpu" "100m" "memory" "256Mi") | nindent 10 }}

@@ -8,9 +8,10 @@ import logging
 import sys
 from importlib import import_module
 
+from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import DynamoError
 
-ROLES = "prepare", "head", "storage", "check"
+ROLES = "prepare", "head", "storage", "health", "check"
 
 
 def main(role: str = "", *arguments: str) -> None:
@@ -20,7 +21,7 @@ def main(role: str = "", *arguments: str) -> None:
     logging.getLogger("dynamo_ray.kubernetes").setLevel(logging.INFO)
     try:
         import_module(f"dynamo_ray.cluster.kubernetes.{role}").main(*arguments)
-    except DynamoError as error:
+    except (DynamoError, SettingsError) as error:
         sys.exit(f"error: {error}")
 
 

@@ -1,11 +1,10 @@
 """The command of `helm test`, which uses the store as an application would."""
 
-import os
 import secrets
 import time
 
 from dynamo_ray.cluster.connecting import connect
-from dynamo_ray.cluster.connecting.by_address import arguments_for, status_and_token
+from dynamo_ray.cluster.kubernetes.health import nodes_and_problem, wrong_count
 from dynamo_ray.errors import DynamoError
 
 WAIT_S, POLL_S = 240.0, 2.0
@@ -29,10 +28,5 @@ def main(address: str, replicas: str) -> None:
 
 
 def _problem(address: str, replicas: int) -> str:
-    try:
-        status, _ = status_and_token(arguments_for([address], os.environ["DYNAMO_RAY_TOKEN"]))
-    except DynamoError as error:
-        return str(error)
-    if len(status.nodes) != replicas:
-        return f"the store has {len(status.nodes)} nodes instead of {replicas}"
-    return next((problem.text for problem in status.problems), "")
+    nodes, problem = nodes_and_problem(address)
+    return problem or wrong_count(nodes, replicas)

@@ -15,14 +15,18 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from dynamo_ray.admin.status import Status
+from dynamo_ray.admin.status import Status, statuses_of
 from dynamo_ray.cluster.connecting.by_address import arguments_for, status_and_token
-from dynamo_ray.cluster.kubernetes import state
-from dynamo_ray.cluster.kubernetes.api import Api, ApiError, Object
+from dynamo_ray.cluster.kubernetes import state, storage_set
+from dynamo_ray.cluster.kubernetes.api import Api, ApiError
 from dynamo_ray.cluster.kubernetes.ray_start import ray_start
 from dynamo_ray.cluster.kubernetes.steps import Steps
+from dynamo_ray.cluster.kubernetes.storage_set import StorageSet
 from dynamo_ray.core.kubernetes import Image, Report, Seen, Step, Values, next_step
+from dynamo_ray.core.membership.pod_updates import Pod, next_to_replace
+from dynamo_ray.core.node.room import limit_objection
 from dynamo_ray.core.release import Release
+from dynamo_ray.core.settings import MIB
 from dynamo_ray.errors import DynamoError
 from dynamo_ray.profiles import files
 from dynamo_ray.wire.keys import read_only_token
@@ -30,12 +34,14 @@ from dynamo_ray.wire.keys import read_only_token
 DISK = Path("/var/lib/dynamo_ray")
 READY = Path("/tmp/ready")  # the pod's readiness probe looks for this file
 PUBLISH_S = 30.0
+USE_STEP_MIB = 16  # so that the report does not change with every write
 BUSY_S, IDLE_S = 2.0, 5.0  # the pause after a step, and that after finding nothing to do
 _log = logging.getLogger("dynamo_ray.kubernetes")
 
 
 def main(name: str, ports: str, *ray_options: str) -> None:
     """Run until Ray's head exits. `ports` is the range in which the members listen."""
+    READY.unlink(missing_ok=True)  # the folder may be a volume, which outlasts the container
     image = state.own_image()
     _make_private(DISK / name / files.CONFIG_FILE, *files.home().glob("*/*.json"))
     gcs = _folder_for_gcs(image)
@@ -83,6 +89,7 @@ class Reconciler:
         self._image = state.own_image()
         self._published = "", 0.0  # the token that was last put into the Secret, and when
         self._problem = ""  # why the last step failed
+        self._chosen: Pod | None = None  # the pod that could be replaced in the last round
 
     def run(self) -> None:
         while True:
@@ -101,17 +108,41 @@ class Reconciler:
         if (values := known.values) is None:
             self._note("the chart's hook has not recorded any values; run `helm upgrade`")
             return Step.WAIT
-        seen = None if status is None else self._seen(status, values, known)
+        storage = storage_set.read(self._api, self._name) or StorageSet(self._name)
+        pod, obstacle = self._next_to_replace(storage, status)
+        before, self._chosen = self._chosen, pod
+        if pod is not None:
+            # The statuses of one round are not of one moment, so two rounds must agree.
+            if pod == before:
+                _log.info("replace pod %s", pod.name)
+                self._api.delete("pods", pod.name, pod.uid)
+            return Step.REPLACE_POD
+        seen = None if status is None else self._seen(status, values, known, storage)
         step, names = next_step(self._name, values, seen)
         if step is Step.APPLY_SETTINGS and not self._begin_applying(known):
             step = Step.WAIT
-        if step is Step.WAIT:
+        if obstacle and step in (Step.WAIT, Step.DONE):
+            step = Step.WAIT
+            self._note(f"the next outdated pod waits, because {obstacle}")
+        elif step is Step.WAIT and seen and seen.lacks_room and not seen.has_memory:
+            self._note(seen.lacks_room)
+        elif step is Step.WAIT:
             self._note("the new settings wait until all pods are up to date and healthy")
         elif step is Step.DONE:
             self._note("")
         else:
             self._take(step, names, values, len(report.pods))
         return step
+
+    def _next_to_replace(
+        self, storage: StorageSet, status: Status | None
+    ) -> tuple[Pod | None, str]:
+        if storage.is_updated or not storage.revision:
+            return None, ""
+        pods = storage_set.pods_of(self._api, storage)
+        if status is None:
+            return next_to_replace(pods, {}, 0)
+        return next_to_replace(pods, statuses_of(status), status.moving)
 
     def _begin_applying(self, known: state.State) -> bool:
         """Make the hook wait for the members' restarts. Return False if it has come first."""
@@ -176,15 +207,16 @@ class Reconciler:
         pods = sorted({node.machine for node in status.nodes})
         digest = known.values.digest if known.values else ""
         report = report._replace(pods=pods, n=status.n, w=status.w, digest=digest)
+        if used := max(node.memory.get("used", 0) for node in status.nodes):
+            report = report._replace(used_mib=used // (USE_STEP_MIB * MIB) * USE_STEP_MIB)
         # Nodes may write new formats once all of them run the same release.
         if all(node.version == self._image.version for node in status.nodes):
             report = report._replace(level=max(report.level, self._image.level))
         return report
 
-    def _seen(self, status: Status, values: Values, known: state.State) -> Seen:
-        is_applied = known.applied == self._settings(values)
-        has_memory = known.memory == values.node_memory
-        counts = {} if is_applied and has_memory else self._counts_of_pods(values)
+    def _seen(
+        self, status: Status, values: Values, known: state.State, storage: StorageSet
+    ) -> Seen:
         running = [node for node in status.nodes if node.pid]
         return Seen(
             {node.name: node.machine for node in status.nodes},
@@ -192,21 +224,14 @@ class Reconciler:
             drained=[node.name for node in running if not node.weight],
             is_moving=any(node.weight and not node.owned for node in running),
             is_full=any(node.state == "full" for node in running),
-            is_updated=counts.get("replicas") == counts.get("updatedReplicas") == values.replicas,
-            is_ready=counts.get("readyReplicas") == values.replicas,
-            has_memory=has_memory,
-            is_applied=is_applied,
+            is_updated=storage.is_updated and storage.digest == values.digest,
+            is_ready=storage.is_ready,
+            has_memory=known.memory == values.node_memory,
+            lacks_room=limit_objection(statuses_of(status), values.node_memory),
+            is_applied=known.applied == self._settings(values),
             is_applying=known.applied == state.APPLYING,
             has_failed=known.applied == state.FAILED,
         )
-
-    def _counts_of_pods(self, values: Values) -> Object:
-        """Return the status of the storage pods' StatefulSet, or {} if it has other values."""
-        found = self._api.get("statefulsets", self._name) or {}
-        metadata, status = found.get("metadata", {}), found.get("status", {})
-        has_values = metadata.get("annotations", {}).get(state.DIGEST) == values.digest
-        is_current = status.get("observedGeneration") == metadata.get("generation")
-        return status if has_values and is_current else {}
 
     def _note(self, problem: str) -> None:
         if problem != self._problem:

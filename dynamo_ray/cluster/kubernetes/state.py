@@ -21,7 +21,6 @@ from dynamo_ray.core import release
 from dynamo_ray.core.kubernetes import Image, Report, Values
 
 APPLYING, FAILED = "applying", "failed"
-DIGEST, DISKS = "dynamo-ray/values", "dynamo-ray/disks"  # annotations of the storage pods' set
 
 
 class State(NamedTuple):
@@ -35,7 +34,7 @@ def own_image() -> Image:
     """Return what this container runs."""
     token = os.environ.get("RAY_AUTH_TOKEN", "")
     checksum = token and str(zlib.crc32(token.encode()) % 2**16)  # too short to reveal the token
-    return Image(version("ray"), platform.python_version(), *release.OWN, checksum)
+    return Image(version("ray"), platform.python_version(), *release.OWN, checksum, os.getuid())
 
 
 def values_from(text: str) -> Values:

@@ -57,7 +57,7 @@ class Steps:
         if step is Step.START:
             return self._start(values, with_data)
         if step is Step.SET_MEMORY:
-            return [change("settings", f"node_memory={values.node_memory}", "--force")]
+            return [change("settings", f"node_memory={values.node_memory}")]
         if step is Step.REFILL_NODE:
             return [change("node", "drain", *names, "--weight=1", f"--wait={MOVE_S}")]
         if step is Step.ADD_NODE:

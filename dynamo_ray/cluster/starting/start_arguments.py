@@ -31,6 +31,7 @@ from dynamo_ray.core.membership.machines import (
 )
 from dynamo_ray.core.membership.pool import PoolError, pool_names
 from dynamo_ray.core.membership.ring import Member
+from dynamo_ray.core.node.memory_limit import MemoryLimit
 from dynamo_ray.core.setting_changes import (
     FIXED,
     changed,
@@ -41,7 +42,7 @@ from dynamo_ray.core.setting_changes import (
 )
 from dynamo_ray.core.settings import Settings, SettingsError
 from dynamo_ray.errors import BadRequestError, WrongTypeError
-from dynamo_ray.server.host import MemoryBudget, cores
+from dynamo_ray.server.host import cores
 from dynamo_ray.wire.tls.certificates import RAY
 from dynamo_ray.wire.tls.encryption import SECRET
 
@@ -393,7 +394,8 @@ def check_memory(given: str) -> None:
     if not given:
         return
     try:
-        bound = MemoryBudget(given).bound(1)
+        # A share is one of the nodes' machines, which may be much larger than this one.
+        bound = MemoryLimit(given, machine_bytes=0, own=0).bound(1)
     except ValueError as error:
         raise SettingsError(str(error)) from error
     if 0 < bound < MIN_MEMORY:

@@ -1,11 +1,11 @@
-"""Tests of the loop in the head's pod, with a made-up store and an API server in memory."""
+"""Tests of the head's pod and the health pod, with a made-up store and an API server in memory."""
 
-from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 
-from dynamo_ray.cluster.kubernetes import head, prepare, state
+from dynamo_ray.admin.status import NodeStatus, Status
+from dynamo_ray.cluster.kubernetes import head, health, prepare, state
 from dynamo_ray.cluster.kubernetes.head import _folder_for_gcs
 from dynamo_ray.core.kubernetes import Image, Step, Values
 from tests.cluster.kubernetes.api import Api
@@ -19,6 +19,7 @@ class Store:
 
     def __init__(self):
         self.api, self.taken, self.problem = Api(), [], ""
+        self.memory = {}
         self.is_running = self.is_healthy = self.has_disks = True
         prepare.prepare(self.api, "carts", FIRST, ())
         self.roll_out(FIRST)
@@ -30,13 +31,33 @@ class Store:
         state.write(self.api, "carts", values=values)
         metadata = {"generation": 1, "annotations": {"dynamo-ray/values": values.digest}}
         counts = dict.fromkeys(("replicas", "updatedReplicas", "readyReplicas"), 3)
-        status = counts | {"observedGeneration": 1}
-        self.api["statefulsets", "carts"] = {"metadata": metadata, "status": status}
+        status = counts | {"observedGeneration": 1, "updateRevision": "first"}
+        self.counts = status
+        content = {"metadata": metadata, "spec": {"replicas": 3}, "status": status}
+        self.api["statefulsets", "carts"] = content
+
+    def change_template(self):
+        for at in range(3):
+            self.create_pod(f"carts-{at}")
+        self.counts |= {"updateRevision": "second", "updatedReplicas": 0}
+
+    def create_pod(self, name):
+        revision = self.counts["updateRevision"]
+        metadata = {"uid": f"{name} {revision}", "labels": {"controller-revision-hash": revision}}
+        status = {"conditions": [{"type": "Ready", "status": "True"}]}
+        self.api["pods", name] = {"metadata": metadata, "status": status}
+
+    def ending(self):
+        pods = {name: one for (kind, name), one in self.api.items() if kind == "pods"}
+        return [name for name, one in pods.items() if "deletionTimestamp" in one["metadata"]]
 
     def status(self):
-        same = {"pid": 1, "weight": 1.0, "owned": 1024, "version": "", "state": "up"}
-        nodes = [SimpleNamespace(name=f"n{at}", machine=f"carts-{at}", **same) for at in range(3)]
-        status = SimpleNamespace(nodes=nodes, n=3, w=2, healthy=self.is_healthy)
+        nodes = [
+            NodeStatus(f"n{at}", "up", pid=1, owned=1024, machine=f"carts-{at}", memory=self.memory)
+            for at in range(3)
+        ]
+        moving = int(not self.is_healthy)
+        status = Status("carts", "", 3, 2, 2, 1024, "written", nodes, [], moving=moving)
         return status if self.is_running else None
 
     def has_file(self):
@@ -110,6 +131,84 @@ def test_step_in_which_the_pod_has_ended_is_taken_again_after_a_rollback(store, 
     store.is_healthy = False
     store.roll_out(FIRST)
     assert store.settle() == [(step, "first")]
+
+
+def test_pods_are_replaced_in_turn_and_only_then_do_the_settings_change(store):
+    store.roll_out(SECOND)
+    store.change_template()
+    for pod in "carts-2", "carts-1", "carts-0":
+        assert store.settle() == [] and store.ending() == [pod]
+        store.create_pod(pod)
+        store.is_healthy = False
+        assert store.settle() == [] and store.ending() == []
+        store.is_healthy = True
+    store.counts["updatedReplicas"] = 3
+    assert store.settle() == [(Step.APPLY_SETTINGS, "second")]
+
+
+def test_one_healthy_round_replaces_no_pod(store):
+    store.change_template()
+    for store.is_healthy in True, False, True, False:
+        store.loop.take_step()
+    assert store.ending() == []
+    assert "still being moved" in store.loop._problem
+
+
+def test_no_pod_is_replaced_before_kubernetes_has_seen_the_new_template(store):
+    store.change_template()
+    store.api["statefulsets", "carts"]["metadata"]["generation"] = 2
+    store.settle()
+    assert store.ending() == []
+
+
+def test_pods_that_cannot_start_are_replaced_although_no_member_answers(store):
+    store.change_template()
+    store.api["pods", "carts-1"]["status"] = {}
+    store.is_running = False
+    store.loop.take_step(), store.loop.take_step()
+    assert store.ending() == ["carts-1"]
+
+
+def test_memory_limit_that_would_stop_writes_waits_and_holds_up_no_new_node(store):
+    store.memory = {"used": 900 * 2**20, "bound": 2**32, "machine": 2**33}
+    store.roll_out(FIRST._replace(node_memory="10%"))
+    assert store.settle() == [] and "leaves no room" in store.loop._problem
+    assert state.read(store.api, "carts").report.used_mib == 896
+    store.roll_out(FIRST._replace(node_memory="10%", replicas=4))
+    assert store.settle()[0] == (Step.ADD_NODE, "first")
+
+
+@pytest.mark.parametrize(
+    ("change", "named"),
+    [
+        (lambda store: None, ""),
+        (lambda store: setattr(store, "is_healthy", False), "still being moved"),
+        (lambda store: store.change_template(), "up to date"),
+        (lambda store: store.roll_out(SECOND), "up to date"),
+        (lambda store: store.counts.update(readyReplicas=2), "are ready"),
+        (lambda store: store.api.pop(("statefulsets", "carts")), "up to date"),
+    ],
+)
+def test_health_pod_allows_an_eviction_only_if_the_store_is_healthy_and_up_to_date(
+    store, monkeypatch, change, named
+):
+    monkeypatch.setenv("DYNAMO_RAY_TOKEN", "token")
+    monkeypatch.setattr(health, "status_and_token", lambda _: (store.status(), "token"))
+    change(store)
+    problem = health.problem_of_pods(store.api, "carts", "carts:7400", "first")
+    assert named in problem and bool(named) == bool(problem)
+
+
+def test_health_pod_is_ready_after_two_good_rounds_and_not_after_one_bad(tmp_path, monkeypatch):
+    rounds, ready = iter(["", "", "n1 is down", "", ""]), []
+    monkeypatch.setattr(health, "READY", tmp_path / "ready")
+    monkeypatch.setattr(health, "Api", lambda retries: None)
+    monkeypatch.setattr(health, "problem_of_pods", lambda *_: next(rounds))
+    monkeypatch.setattr(health.time, "sleep", lambda _: ready.append(health.READY.exists()))
+    health.READY.touch()  # by an earlier container
+    with pytest.raises(StopIteration):
+        health.main("carts", "carts:7400", "first")
+    assert ready == [False, True, False, False, True]
 
 
 @pytest.mark.parametrize(

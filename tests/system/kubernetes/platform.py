@@ -267,6 +267,7 @@ class Platform:
         self._daemon(
             f"kube-controller-manager {alone} --root-ca-file ca.crt"
             " --service-account-private-key-file accounts.key"
+            " --feature-gates MaxUnavailableStatefulSet=true"  # the default from 1.37
         )
         self._daemon(f"kube-scheduler {alone}")
         self._daemon("coredns -conf Corefile")

@@ -15,24 +15,27 @@ UNPRIVILEGED = {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["AL
 
 
 class Release:
-    """`values` are those of the last install or upgrade that has succeeded."""
-
     def __init__(self, platform):
         self.platform, self.kubectl, self.get = platform, platform.kubectl, platform.get
-        self.values = {"image": FIRST} | SMALL
         self._rounds = 0
 
     def helm(self, *words, **options):
         return self.platform.run("helm", *words, timeout=WAIT_S + 60, **options)
 
-    def apply(self, command, check=True, **changes):
-        """Run `helm install` or `helm upgrade`. A double underscore stands for a dot."""
-        values = self.values | {name.replace("__", "."): one for name, one in changes.items()}
-        options = [f"--set-json={name}={json.dumps(one)}" for name, one in values.items()]
-        chart = ROOT / "deploy/chart"
-        done = self.helm(command, "carts", chart, *options, f"--timeout={WAIT_S}s", check=check)
-        self.values = self.values if done.returncode else values
-        return done
+    def apply(self, command, *options, check=True, **changes):
+        """Run `helm install` or `helm upgrade` with only `changes`. __ stands for a dot."""
+        sets = [f"--set-json={x.replace('__', '.')}={json.dumps(to)}" for x, to in changes.items()]
+        words = command, "carts", ROOT / "deploy/chart", *options, *sets, f"--timeout={WAIT_S}s"
+        return self.helm(*words, check=check)
+
+    def endpoints(self):
+        """Return the pods to which the Service leads."""
+        slices = self.get("endpointslices", "--selector=kubernetes.io/service-name=carts")["items"]
+        found = [one for part in slices for one in part["endpoints"] or ()]
+        return sorted(one["targetRef"]["name"] for one in found if one["conditions"]["ready"])
+
+    def allowed_evictions(self):
+        return self.get("poddisruptionbudget", "carts")["status"]["disruptionsAllowed"]
 
     def command(self, pod, *words, **options):
         return self.platform.run("kubectl", "exec", pod, "--", *words, **options)

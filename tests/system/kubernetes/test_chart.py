@@ -14,7 +14,7 @@ import pytest
 
 from tests.system.kubernetes.images import FIRST, OTHER_RAY, ROOT, SECOND, Images
 from tests.system.kubernetes.platform import PAUSE, Platform, why_impossible
-from tests.system.kubernetes.release import WAIT_S, Release
+from tests.system.kubernetes.release import SMALL, WAIT_S, Release
 from tests.system.machines.running import wait
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1500)]
@@ -56,7 +56,7 @@ def platform(images, tmp_path_factory):
 @pytest.fixture(scope="module")
 def store(platform):
     release = Release(platform)
-    release.notes = release.apply("install").stdout
+    release.notes = release.apply("install", "--wait", image=FIRST, **SMALL).stdout
     release.helm("test", "carts", f"--timeout={WAIT_S}s")
     release.first_tokens = release.tokens()
     release.start_application(platform.hosts[-1])
@@ -148,24 +148,27 @@ def test_another_image_and_its_rollback_replace_one_pod_at_a_time(store):
     for host in store.platform.hosts:  # Kubernetes replaces pods if the image has another name
         host.ctr("images", "tag", FIRST, SECOND)
     with one_pod_at_a_time(store):
-        store.apply("upgrade", image=SECOND)
+        store.apply("upgrade", "--wait", image=SECOND)
+        assert store.is_rolled_out("carts"), "Helm has not waited"
+        assert store.pods()["carts-0"]["spec"]["containers"][0]["resources"]["requests"] == {
+            "cpu": SMALL["storage.cpu"],
+            "memory": SMALL["storage.memory"],
+        }
     with one_pod_at_a_time(store):
         store.helm("rollback", "carts", f"--timeout={WAIT_S}s")
-    store.values["image"] = FIRST
     assert store.tokens() == store.first_tokens
 
 
 def test_rollout_restart_replaces_one_pod_at_a_time(store):
     with one_pod_at_a_time(store):
         store.kubectl("rollout", "restart", "statefulset/carts")
-    for pod in store.pods():  # each pod's port 7400 leads to a coordinator
-        store.command(pod, "dynamo-ray", "ready")
+    assert store.endpoints() == sorted(store.pods())
 
 
 def test_drain_takes_only_one_storage_pod(store):
     before = store.wait_until_healthy()
     first, second = (store.host_of(pod).name for pod in ("carts-0", "carts-1"))
-    store.kubectl("drain", first, "--delete-emptydir-data", "--timeout=120s")
+    store.kubectl("drain", first, "--delete-emptydir-data", "--timeout=180s")
     drain = "kubectl", "drain", second, "--delete-emptydir-data", "--timeout=15s"
     assert "disruption budget" in store.platform.run(*drain, check=False).stderr
     store.kubectl("uncordon", first, second)
@@ -200,6 +203,63 @@ def test_values_change_the_settings_and_add_metrics_and_backups(store):
     store.apply("upgrade", redisPort=0, metrics__enabled=False, encryption=True)
     store.wait_until_healthy(lambda status: status["encrypted"])
     store.check_application()
+
+
+FILL = """
+import dynamo_ray, itertools, os
+client = dynamo_ray.connect(address="carts:7400")
+try:
+    for at in itertools.count():
+        client.put(f"big:{at}", os.urandom(500_000))
+except dynamo_ray.ClusterFullError:
+    print("full")
+"""
+
+
+def test_full_store_stays_reachable_after_all_pods_restart_and_gets_larger_pods_in_turn(store):
+    def bounds(status):
+        return {node["memory"].get("bound") for node in status["nodes"]}
+
+    def in_application(program):
+        return store.command("application", "python", "-c", program).stdout.strip()
+
+    store.apply("upgrade", storage__nodeMemory="10%")
+    store.wait_until_healthy(lambda status: bounds(status) == {2**31 // 10})
+    assert in_application(FILL) == "full"
+    wait(lambda: store.allowed_evictions() == 0, 60, "the budget to notice", 2)
+    old_pods = uids(store)
+    store.kubectl("delete", "pod", *store.pods(), "--timeout=180s")
+    wait(lambda: not old_pods & uids(store), 120, "new pods", 2)
+    wait(lambda: len(store.endpoints()) == 3, WAIT_S, "the Service's endpoints", 3)
+    connect = "import dynamo_ray; client = dynamo_ray.connect(address='carts:7400')"
+    read = f"{connect}; print(len(client.get('big:0', timeout_s=60).value))"
+    assert in_application(read) == "500000"
+    refused = store.apply("upgrade", check=False, storage__nodeMemory="128MiB")
+    assert refused.returncode and "a node uses" in refused.stdout + refused.stderr
+    store.apply("upgrade", "--wait", storage__memory="4Gi")
+    assert bounds(store.wait_until_healthy()) == {2**32 // 10}
+    wait(lambda: store.allowed_evictions() == 1, 60, "the budget to notice", 2)
+    in_application(f"{connect}; client.delete_prefix('big:')")
+    store.check_application(may_have_failed=True)
+
+
+def test_dependency_serves_as_any_user_with_one_account_and_a_read_only_root(store, tmp_path):
+    shutil.copytree(ROOT / "deploy/chart", tmp_path / "charts/dynamo-ray")
+    about = {"apiVersion": "v2", "name": "shop", "version": "1.0.0"}
+    about["dependencies"] = [{"name": "dynamo-ray", "version": ">0.0.0-0", "alias": "kv"}]
+    (tmp_path / "Chart.yaml").write_text(json.dumps(about))
+    values = SMALL | {"image": FIRST, "replicas": 1, "n": 1, "r": 1, "w": 1}
+    values |= {"podSecurityContext": {"runAsUser": 1000680000, "fsGroup": 1000680000}}
+    values |= {"securityContext.readOnlyRootFilesystem": True, "serviceAccountName": "shop"}
+    options = [f"--set-json=kv.{name}={json.dumps(one)}" for name, one in values.items()]
+    here = "--namespace=shop"
+    store.kubectl("create", "namespace", "shop")
+    store.kubectl("create", "serviceaccount", "shop", here)
+    store.helm("install", "shop", tmp_path, here, *options, "--wait", f"--timeout={WAIT_S}s")
+    store.helm("test", "shop", here, f"--timeout={WAIT_S}s")
+    # Without that file, Ray's head would ask the clouds' metadata addresses.
+    store.kubectl("exec", "shop-kv-head-0", here, "--", "cat", "ray_bootstrap_config.yaml")
+    store.helm("uninstall", "shop", here, "--wait")
 
 
 def test_power_cut_of_one_host_fails_no_call(store):
@@ -242,7 +302,7 @@ def test_lost_storage_disk_is_filled_again(store):
 
 def test_lost_disk_of_the_head_loses_neither_data_nor_tokens(store):
     host = store.host_of("carts-2").name
-    store.kubectl("drain", host, "--delete-emptydir-data", "--force", "--timeout=120s")
+    store.kubectl("drain", host, "--delete-emptydir-data", "--force", "--timeout=180s")
     lose_disk(store, "carts-head-0")
     wait(lambda: store.status("carts-head-0"), WAIT_S, "a start without the drained pod", 5)
     store.check_application(may_have_failed=True)
@@ -259,6 +319,7 @@ def test_changes_that_cannot_work_are_refused_before_any_pod_changes(store, imag
         ({"image": OTHER_RAY}, "helm uninstall"),
         ({"w": 3}, "restore a backup"),
         ({"storage__size": "2Gi"}, "expand the volume claims"),
+        ({"podSecurityContext": {"runAsUser": 1001}}, "runAsUser=1000"),
         ({"rayTokenSecret": "missing"}, "Ray's token"),
     ]:
         done = store.apply("upgrade", check=False, **changes)

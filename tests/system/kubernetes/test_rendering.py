@@ -3,6 +3,8 @@
 import json
 import shutil
 import subprocess
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
@@ -15,29 +17,117 @@ ROOT = Path(__file__).parents[3]
 CHART = ROOT / "deploy/chart"
 REDIS = "redisPort=6379,encryption=false"
 EVERYTHING = f"metrics.enabled=true,{REDIS},backup.schedule=@daily,backup.claim=backups"
+POLICIES = (
+    "podSecurityContext.runAsUser=1000680000,podSecurityContext.fsGroup=null,"
+    "securityContext.readOnlyRootFilesystem=true,serviceAccountName=ours,priorityClassName=high,"
+    "podAnnotations.team=shop,podLabels.team=shop,podLabels.app\\.kubernetes\\.io/name=other,"
+    "nodeSelector.pool=data,tolerations[0].key=data,affinity.nodeAffinity.any=thing,"
+    "topologySpreadConstraints[0].maxSkew=1"
+)
+KINDS = {
+    "api": "ConfigMap Service ServiceAccount",
+    "apps": "Deployment StatefulSet",
+    "batch": "CronJob",
+    "policy": "PodDisruptionBudget",
+    "rbac.authorization.k8s.io": "ClusterRole ClusterRoleBinding Role RoleBinding",
+}
 pytestmark = [
     pytest.mark.extended,
     pytest.mark.skipif(not shutil.which("helm"), reason="needs helm"),
 ]
 
 
-def helm(*words, values=""):
-    command = ["helm", *words, CHART, "--set", f"image=store:1,{values}"]
-    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+def helm(*words, values="", chart=CHART, image="image=store:1"):
+    command = ["helm", *words, chart, "--set", f"{image},{values}".strip(",")]
+    return subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
 
 
-def rendered(values=""):
-    done = helm("template", "carts", values=values)
+def rendered(values="", *options, **more):
+    done = helm("template", *options, "carts", values=values, **more)
     assert not done.returncode, done.stderr
-    return {(one["kind"], one["metadata"]["name"]): one for one in yaml.safe_load_all(done.stdout)}
+    found = [*yaml.safe_load_all(done.stdout)]
+    objects = {(one["kind"], one["metadata"]["name"]): one for one in found}
+    assert len(objects) == len(found), "two objects have one name"
+    return objects
+
+
+class Lookups(BaseHTTPRequestHandler):
+    """Answers Helm's discovery, and a template's `lookup` from the server's `objects`."""
+
+    def do_GET(self):
+        *_, before, last = ["", *self.path.partition("?")[0].split("/")]
+        kinds = {f"{kind.lower()}s": kind for kind in " ".join(KINDS.values()).split()}
+        if last in ("version", "api", "apis"):
+            groups = [
+                {"name": name, "versions": [{"groupVersion": f"{name}/v1", "version": "v1"}]}
+                for name in KINDS.keys() - {"api"}
+            ]
+            found = {"gitVersion": "v1.37.0", "versions": ["v1"], "groups": groups}
+        elif last == "v1":
+            own = [{"name": f"{x.lower()}s", "kind": x} for x in KINDS[before].split()]
+            found = {"resources": [one | {"namespaced": True} for one in own]}
+        elif last in kinds:
+            found = {"apiVersion": "v1", "kind": f"{kinds[last]}List", "items": []}
+        else:
+            found = self.server.objects.get((kinds.get(before), last))
+        self.send_response_only(200 if found else 404)
+        self.send_header("Content-Type", "application/json")
+        self.end_headers()
+        absent = {"apiVersion": "v1", "kind": "Status", "status": "Failure", "reason": "NotFound"}
+        self.wfile.write(json.dumps(found or absent).encode())
+
+
+@pytest.fixture
+def upgraded(tmp_path, monkeypatch):
+    """A function that renders the chart for a Kubernetes that has the given objects."""
+    monkeypatch.setenv("KUBECACHEDIR", str(tmp_path))
+    with ThreadingHTTPServer(("127.0.0.1", 0), Lookups) as server:
+        threading.Thread(target=server.serve_forever, args=[0.01], daemon=True).start()
+        (config := tmp_path / "kubeconfig").write_text(
+            f"clusters: [{{name: a, cluster: {{server: 'http://127.0.0.1:{server.server_port}'}}}}]\n"
+            "contexts: [{name: a, context: {cluster: a}}]\ncurrent-context: a"
+        )
+
+        def render(objects, values="", **more):
+            server.objects = objects
+            options = "--dry-run=server", "--is-upgrade", "--disable-openapi-validation"
+            return rendered(values, f"--kubeconfig={config}", *options, "--take-ownership", **more)
+
+        yield render
+        server.shutdown()
+
+
+def parent_of(folder, *aliases):
+    """Return a chart that has ours as a dependency under each alias, and a Service of its own."""
+    dependencies = [
+        {
+            "name": "dynamo-ray",
+            "version": ">0.0.0-0",
+            "alias": alias,
+            "condition": f"{alias}.enabled",
+        }
+        for alias in aliases
+    ]
+    about = {"apiVersion": "v2", "name": "store", "version": "1.0.0", "dependencies": dependencies}
+    shutil.copytree(CHART, folder / "charts/dynamo-ray")
+    (folder / "Chart.yaml").write_text(yaml.safe_dump(about))
+    (folder / "templates").mkdir()
+    (folder / "templates/own.yaml").write_text(
+        '{{ define "store.labels" }}{{ end }}'
+        "apiVersion: v1\nkind: Service\nmetadata: {name: {{ .Release.Name }}}"
+    )
+    return folder
+
+
+def templates_in(objects):
+    for one in objects.values():
+        one = one.get("spec", {}).get("jobTemplate", one)
+        if "containers" in (one := one.get("spec", {}).get("template", one)).get("spec", {}):
+            yield one
 
 
 def pods_in(objects):
-    for one in objects.values():
-        spec = one.get("spec", {})
-        spec = spec.get("jobTemplate", {}).get("spec", spec)
-        if "containers" in (spec := spec.get("template", {}).get("spec", spec)):
-            yield spec
+    return [one["spec"] for one in templates_in(objects)]
 
 
 @pytest.mark.parametrize("values", ["", EVERYTHING])
@@ -70,7 +160,109 @@ def test_hook_gets_the_values():
     [hook] = objects["Job", "carts-prepare"]["spec"]["template"]["spec"]["containers"]
     noted = objects["StatefulSet", "carts"]["metadata"]["annotations"]
     both = noted["dynamo-ray/values"], noted["dynamo-ray/disks"]
-    assert values_from(hook["args"][1]) == (5, 3, 1, 2, "synced", "50%", "secret", "off", *both)
+    settings = 5, 3, 1, 2, "synced", "50%", "secret", "off"
+    assert values_from(hook["args"][1]) == (*settings, *both, "8Gi", "carts")
+    defaulted = json.loads(hook["env"][0]["value"])
+    assert defaulted["storage.nodeMemory"] == "50%" and not {"replicas", "r"} & defaulted.keys()
+
+
+def test_unquoted_n_in_a_file_sets_the_copies(tmp_path):
+    (tmp_path / "values.yaml").write_text("replicas: 5\nn: 5\n")
+    objects = rendered("", f"--values={tmp_path / 'values.yaml'}")
+    [hook] = objects["Job", "carts-prepare"]["spec"]["template"]["spec"]["containers"]
+    assert values_from(hook["args"][1]).n == 5
+
+
+def without_digests(objects, old="", new=""):
+    digest = objects["StatefulSet", "carts"]["metadata"]["annotations"]["dynamo-ray/values"]
+    return json.dumps([*objects.values()]).replace(digest, "").replace(old, new)
+
+
+@pytest.mark.parametrize("record", [("ConfigMap", "carts-values"), ("StatefulSet", "carts")])
+def test_upgrade_of_the_image_changes_only_the_image(upgraded, record):
+    values = f"replicas=5,r=3,durability=written,storage.readZones=false,{EVERYTHING},{POLICIES}"
+    before = upgraded({}, values)
+    after = upgraded({record: before[record]}, image="image=store:2")
+    assert after["StatefulSet", "carts"]["spec"]["replicas"] == 5
+    assert without_digests(after) == without_digests(before, "store:1", "store:2")
+
+
+def test_upgrade_returns_to_a_default_that_it_names(upgraded):
+    before = upgraded({}, f"replicas=5,storage.nodeSelector.disk=ssd,{EVERYTHING}")
+    defaults = "replicas=3,metrics.enabled=false,redisPort=0,encryption=true"
+    defaults += ",backup.schedule=,backup.claim="
+    after = upgraded(before, defaults, image="storage.nodeSelector.pool=a")
+    assert after == upgraded({}, "storage.nodeSelector.pool=a")
+
+
+def test_service_leads_to_each_pod_that_listens_and_kubernetes_paces_nothing_by_that():
+    objects = rendered("replicas=5")
+    storage = objects["StatefulSet", "carts"]["spec"]
+    [container] = storage["template"]["spec"]["containers"]
+    assert container["readinessProbe"]["tcpSocket"] == {"port": "clients"}
+    assert storage["updateStrategy"] == {"type": "OnDelete"}
+    budget = objects["PodDisruptionBudget", "carts"]["spec"]
+    assert budget["selector"]["matchExpressions"][0]["values"] == ["storage", "health"]
+    assert budget["minAvailable"] == 5
+
+
+def test_every_job_has_a_deadline():
+    objects = rendered(EVERYTHING)
+    backup = objects["CronJob", "carts-backup"]["spec"]["jobTemplate"]
+    for one in backup, objects["Job", "carts-prepare"], objects["Pod", "carts-test"]:
+        assert one["spec"]["activeDeadlineSeconds"] > 0
+
+
+def test_values_for_policies_reach_every_pod():
+    objects = rendered(f"{EVERYTHING},{POLICIES},head.nodeSelector.role=small")
+    templates = [*templates_in(objects)]
+    assert len(templates) == 7
+    for template in templates:
+        metadata, pod = template["metadata"], template["spec"]
+        assert metadata["annotations"]["team"] == metadata["labels"]["team"] == "shop"
+        assert metadata["labels"]["app.kubernetes.io/name"] == "dynamo-ray"
+        assert pod["securityContext"]["runAsUser"] == 1000680000
+        assert pod["securityContext"]["runAsNonRoot"] and "fsGroup" not in pod["securityContext"]
+        assert (pod["serviceAccountName"], pod["priorityClassName"]) == ("ours", "high")
+        assert pod["nodeSelector"]["pool"] == pod["tolerations"][0]["key"] == "data"
+        assert pod["affinity"]["nodeAffinity"] and pod["topologySpreadConstraints"]
+        [container] = pod["containers"]
+        assert container["securityContext"]["readOnlyRootFilesystem"]
+        assert "/tmp" in {one["mountPath"] for one in container["volumeMounts"]}
+    sets = [objects["StatefulSet", x]["spec"]["template"]["spec"] for x in ("carts", "carts-head")]
+    assert len(sets[0]["affinity"]["podAntiAffinity"]) == 2
+    assert "podAntiAffinity" not in sets[1]["affinity"]
+    assert [one["nodeSelector"].get("role") for one in sets] == [None, "small"]
+    bound = {one["subjects"][0]["name"] for one in objects.values() if "subjects" in one}
+    assert bound == {"ours"} and "ServiceAccount" not in {kind for kind, _ in objects}
+
+
+def test_pods_name_no_user_on_openshift():
+    for pod in pods_in(rendered(EVERYTHING, "--api-versions=security.openshift.io/v1")):
+        assert not {"runAsUser", "fsGroup"} & pod["securityContext"].keys()
+
+
+def test_backup_gets_its_credentials_as_variables_and_files_or_from_an_account():
+    values = "backup.credentialsSecret=keys,backup.serviceAccountName=uploader"
+    job = rendered(f"{EVERYTHING},{values}")["CronJob", "carts-backup"]["spec"]["jobTemplate"]
+    pod = job["spec"]["template"]["spec"]
+    assert pod["serviceAccountName"] == "uploader"
+    assert pod["containers"][0]["envFrom"] == [{"secretRef": {"name": "keys"}}]
+    assert {"name": "credentials", "secret": {"secretName": "keys"}} in pod["volumes"]
+
+
+def test_dependencies_can_be_switched_and_share_no_name_with_their_parent(tmp_path):
+    values = "a.enabled=true,a.image=x,b.enabled=true,b.image=x,b.replicas=4,c.enabled=false"
+    objects = rendered(values, chart=parent_of(tmp_path, "a", "b", "c"), image="")
+    sets = {name: x["spec"].get("replicas") for (kind, name), x in objects.items() if "Set" in kind}
+    assert sets == {"carts-a": 3, "carts-b": 4, "carts-a-head": None, "carts-b-head": None}
+
+
+def test_dependency_of_release_0_11_keeps_the_name_of_its_disks(upgraded, tmp_path):
+    state = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "carts-state"}}
+    (chart := parent_of(tmp_path / "parent", "a")).joinpath("templates/own.yaml").unlink()
+    objects = upgraded({("ConfigMap", "carts-state"): state}, chart=chart, image="a.image=x")
+    assert ("StatefulSet", "carts") in objects
 
 
 @pytest.mark.parametrize("values", ["", "storage.onePerHost=false", "storage.readZones=false"])
@@ -89,8 +281,8 @@ def test_settings_of_the_store_do_not_change_its_pods():
 
 
 def test_all_pods_pass_pod_security_restricted():
-    pods = [*pods_in(rendered(EVERYTHING))]
-    assert len(pods) == 6
+    pods = pods_in(rendered(EVERYTHING))
+    assert len(pods) == 7
     for pod in pods:
         for container in pod["containers"]:
             context = pod["securityContext"] | container["securityContext"]
