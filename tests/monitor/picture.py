@@ -16,19 +16,17 @@ from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-import uvloop
-
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.transport.session import Session
 from dynamo_ray.monitor.site import serve_site
 from tests.monitor.browser import chromium
-from tests.support.loopback import Loopback
+from tests.support.loopback import Loopback, run_for_real
 
 CALM_S = 60.0
 LONG_AWAY = re.compile(r"^for 1[2-9] s$")
-SIZE = {"width": 1200, "height": 800}
-PROGRAMS, PAUSE_S = 24, 0.02
-KEYS = 3000
+SIZE = {"width": 1200, "height": 830}
+PROGRAMS, PAUSE_S = 8, 0.04
+KEYS = 1000
 
 
 async def _use(client: AsyncClient) -> None:
@@ -79,4 +77,4 @@ async def main(path: str) -> None:
 
 if __name__ == "__main__":
     with suppress(KeyboardInterrupt):
-        uvloop.run(main(sys.argv[1]))
+        run_for_real(main(sys.argv[1]))
