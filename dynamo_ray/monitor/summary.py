@@ -247,7 +247,7 @@ def _rows(history: History, states: States) -> Iterator[MemberRow]:
     stored = {node.name: _storage_fields(node) for node in sample.status.nodes}
     for name, role in sample.roles.items():
         state, full_text = states[name], sample.states[name]  # such as `suspected by 2`
-        fields = stored.get(name, {}) | {"is_up": state in UP}
+        fields: dict[str, Any] = stored.get(name, {}) | {"is_up": state in UP}
         if state in ANSWERING or state == LATE:
             fields |= _measured(history, name, role, sample.at - RECENT_S)
         yield MemberRow(name, role, full_text if full_text.startswith(state) else state, **fields)
