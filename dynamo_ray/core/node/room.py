@@ -85,7 +85,7 @@ def _missing_on_disk(
     beside = [one.node for one in members if one.machine == node.machine and one.node in known]
     disks = (known[one].get("disk") for one in ([node.node] if node.node in known else beside))
     missing = [int(disk["missing"]) for disk in disks if disk]
-    return max(missing, default=0) if all(missing) else 0
+    return ceil(max(missing, default=0) / 10**5) * 10**5 if all(missing) else 0  # as it is shown
 
 
 def _short_of_memory(
@@ -115,9 +115,9 @@ def _is_full(used: float, bound: int) -> bool:
 
 
 def _mb(size: float) -> str:
-    return f"{ceil(size / 1e5) / 10:,.1f} MB"
+    return f"{size / 1e6:,.1f} MB"
 
 
 def _listed(figures: Mapping[str, str]) -> str:
-    more = [f"{len(figures) - MAX_NAMED} more nodes"] * (len(figures) > MAX_NAMED)
+    more = [f"and {len(figures) - MAX_NAMED} more"] * (len(figures) > MAX_NAMED)
     return "; ".join([*[*figures.values()][:MAX_NAMED], *more])
