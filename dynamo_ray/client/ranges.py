@@ -71,13 +71,14 @@ class ScanCursor:
         self._allows_partial = bool_of("partial", partial)
         self._keys: list[bytes] = []  # listed keys whose values have not been read yet
         self._sizes: list[int] = []  # of those values
-        self._measure = NOTHING  # until the first values are needed
+        self._wants_sizes = False  # until the first values are needed
         self._is_last = False
 
     async def keys(self, session: Session, r: int, timeout_s: float, exact: bool) -> list[bytes]:
         wanted = most = KEYS_PER_PAGE if self._left is None else min(self._left, KEYS_PER_PAGE)
         while not self._is_last and wanted:
-            request = ClientRange(self.prefix, self._after, most, r, exact, self._measure)
+            measure = SIZES if self._wants_sizes else NOTHING
+            request = ClientRange(self.prefix, self._after, most, r, exact, measure)
             done = await _page(session, request, timeout_s, self._allows_partial)
             self.degraded |= done.incomplete > 0
             self._after, self._is_last = done.end, done.last
@@ -94,7 +95,7 @@ class ScanCursor:
         self, next_keys: Callable[[], Awaitable[list[bytes]]], get_many: GetMany
     ) -> list[tuple[bytes, Any]]:
         """Return a scan's next (key, read result) pairs, or an empty list if there are no more."""
-        self._measure = SIZES
+        self._wants_sizes = True
         while True:
             self._keys = self._keys or await next_keys()
             if not self._keys:
