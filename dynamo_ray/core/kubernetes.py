@@ -83,6 +83,7 @@ class Report(NamedTuple):
     digest    that of the values which the head had read when it counted `pods`
     problem   why the store does not match its values yet, or ""
     used_mib  the memory that the fullest node uses, rounded down
+    done      the digest of the values that the store and its pods match, or ""
     """
 
     image: Image
@@ -93,6 +94,7 @@ class Report(NamedTuple):
     digest: str = ""
     problem: str = ""
     used_mib: int = 0
+    done: str = ""
 
 
 def refusal(

@@ -12,12 +12,15 @@ annotations: {{ toJson . }}
 {{- end }}
 {{- end }}
 
-{{/* The fields of the first map, with those of the second in their place. A null removes one. */}}
+{{/*
+The fields of the first map, with those of the second in their place. A null removes a field, unless
+the third argument is true: a security context keeps its nulls until they meet the chart's fields.
+*/}}
 {{- define "dynamo-ray.replaced" -}}
 {{- $fields := deepCopy (first .) }}
-{{- range $name, $value := last . }}
+{{- range $name, $value := index . 1 }}
 {{- $_ := set $fields $name $value }}
-{{- if kindIs "invalid" $value }}{{ $_ := unset $fields $name }}{{ end }}
+{{- if and (kindIs "invalid" $value) (not (last $)) }}{{ $_ := unset $fields $name }}{{ end }}
 {{- end }}
 {{- toJson $fields }}
 {{- end }}
@@ -43,12 +46,12 @@ volumes, so that more can follow. The arguments:
 {{- end -}}
 enableServiceLinks: false
 imagePullSecrets: {{ toJson $v.imagePullSecrets }}
-securityContext: {{ include "dynamo-ray.replaced" (list $context $v.podSecurityContext) }}
+securityContext: {{ include "dynamo-ray.replaced" (list $context $v.podSecurityContext false) }}
 {{- with .account | default $v.serviceAccountName }}
 serviceAccountName: {{ . | quote }}
 {{- end }}
 automountServiceAccountToken: {{ .usesApi | default false }}
-nodeSelector: {{ include "dynamo-ray.replaced" (list $v.nodeSelector ($place.nodeSelector | default dict)) }}
+nodeSelector: {{ include "dynamo-ray.replaced" (list $v.nodeSelector ($place.nodeSelector | default dict) false) }}
 tolerations: {{ concat $v.tolerations ($place.tolerations | default list) | default list | toJson }}
 {{- with .affinity | default $v.affinity }}
 affinity: {{ toJson . }}
@@ -71,7 +74,7 @@ volumes:
 {{- $context := dict "allowPrivilegeEscalation" false "capabilities" (dict "drop" (list "ALL")) -}}
 image: {{ required "image is empty; build one from deploy/Dockerfile, and pass --set image=…" .Values.image | quote }}
 imagePullPolicy: {{ .Values.imagePullPolicy }}
-securityContext: {{ include "dynamo-ray.replaced" (list $context .Values.securityContext) }}
+securityContext: {{ include "dynamo-ray.replaced" (list $context .Values.securityContext false) }}
 terminationMessagePolicy: FallbackToLogsOnError
 volumeMounts:
   - {name: home, mountPath: /home/ray/.dynamo_ray}

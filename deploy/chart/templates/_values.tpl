@@ -10,13 +10,28 @@ what it was in the last install or upgrade, or else gets its default. These entr
 {{- define "dynamo-ray.values" -}}
 {{- if not (hasKey .Values "all") }}
 {{- $namespace := .Release.Namespace }}
-{{- /* A parent's own objects often have the release's name. Release 0.11 used that name anyway. */}}
-{{- $name := .Release.Name }}
-{{- if not (or .Chart.IsRoot (lookup "v1" "ConfigMap" $namespace (print $name "-state"))) }}
-{{- $name = print $name "-" .Chart.Name }}
+{{- /* A parent's own objects often have the release's name, so a dependency adds its own. */}}
+{{- $name := ternary .Release.Name (print .Release.Name "-" .Chart.Name) .Chart.IsRoot }}
+{{- $state := lookup "v1" "ConfigMap" $namespace (print $name "-state") }}
+{{- if not $state }}
+  {{- /* The disks of a dependency of release 0.11 have the release's name. */}}
+  {{- $old := lookup "v1" "ConfigMap" $namespace (print .Release.Name "-state") }}
+  {{- if hasKey (dig "data" "values" "{}" $old | fromJson) "node_memory" }}
+    {{- $name = .Release.Name }}
+    {{- $state = $old }}
+  {{- end }}
 {{- end }}
 {{- $record := lookup "v1" "ConfigMap" $namespace (print $name "-values") | default (lookup "apps/v1" "StatefulSet" $namespace $name) }}
 {{- $kept := dig "metadata" "annotations" "dynamo-ray/chart" "{}" $record | fromJson }}
+{{- if not $kept }}
+  {{- /* Release 0.11 has recorded only the store's own settings. */}}
+  {{- with dig "data" "values" "{}" $state | fromJson }}
+    {{- $kept = pick . "replicas" "n" "r" "w" "durability" }}
+    {{- $_ := set $kept "storage.nodeMemory" .node_memory }}
+    {{- $_ := set $kept "encryption" (ne .encrypt "off") }}
+    {{- $_ := set $kept "redisPort" (atoi .redis_port) }}
+  {{- end }}
+{{- end }}
 {{- /* In a file, YAML reads an unquoted n as false. */}}
 {{- if and (hasKey .Values "false") (not (hasKey .Values "n")) }}
 {{- $_ := set .Values "n" (get .Values "false") }}
@@ -38,6 +53,8 @@ what it was in the last install or upgrade, or else gets its default. These entr
     {{- if not (hasKey $given $leaf) }}
       {{- $_ := set $given $leaf (dig $path $value $kept) }}
       {{- $_ := set $defaulted $path $value }}
+    {{- else if and (kindIs "map" $value) (get $given $leaf) }}
+      {{- $_ := set $given $leaf (include "dynamo-ray.replaced" (list (dig $path dict $kept) (get $given $leaf) (hasSuffix "Context" $leaf)) | fromJson) }}
     {{- end }}
     {{- $_ := set $all $path (get $given $leaf) }}
   {{- end }}

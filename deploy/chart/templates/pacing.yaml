@@ -6,6 +6,7 @@
 # budget counts it, and `helm --wait` waits for it.
 {{ include "dynamo-ray.role" (list . dict "health") }}
 rules:
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [{{ $name }}-state], verbs: [get]}
   - {apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ $name | quote }}], verbs: [get]}
 ---
 apiVersion: policy/v1
@@ -35,7 +36,8 @@ spec:
     metadata:
       {{- include "dynamo-ray.podMetadata" (list . "health") | nindent 6 }}
     spec:
-      {{- include "dynamo-ray.pod" (dict "root" . "account" (include "dynamo-ray.account" (list . "health")) "usesApi" true "place" .Values.head) | nindent 6 }}
+      # It has no nodeSelector of its own, because a drain goes on only once it runs on another host.
+      {{- include "dynamo-ray.pod" (dict "root" . "account" (include "dynamo-ray.account" (list . "health")) "usesApi" true "place" (pick .Values.head "tolerations")) | nindent 6 }}
       containers:
         - name: health
           {{- include "dynamo-ray.container" . | nindent 10 }}

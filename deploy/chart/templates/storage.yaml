@@ -89,6 +89,7 @@ spec:
           ports: [{name: clients, containerPort: 7400}]
           # The Service leads to the pod while a coordinator listens. The delay outlasts the health
           # pod's last verdict, so the budget cannot count both on the strength of the pod before.
-          readinessProbe: {tcpSocket: {port: clients}, initialDelaySeconds: 12, periodSeconds: 2, timeoutSeconds: 5, failureThreshold: 1}
+          # The budget does not protect an unready pod, so a coordinator's restart leaves it ready.
+          readinessProbe: {tcpSocket: {port: clients}, initialDelaySeconds: 12, periodSeconds: 2, timeoutSeconds: 5, failureThreshold: 5}
   volumeClaimTemplates:
     {{- include "dynamo-ray.disk" .Values.storage | nindent 4 }}

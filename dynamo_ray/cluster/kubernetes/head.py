@@ -23,7 +23,7 @@ from dynamo_ray.cluster.kubernetes.ray_start import ray_start
 from dynamo_ray.cluster.kubernetes.steps import Steps
 from dynamo_ray.cluster.kubernetes.storage_set import StorageSet
 from dynamo_ray.core.kubernetes import Image, Report, Seen, Step, Values, next_step
-from dynamo_ray.core.membership.pod_updates import Pod, next_to_replace
+from dynamo_ray.core.membership.pod_updates import IDLE, Pod, next_to_replace
 from dynamo_ray.core.node.room import limit_objection
 from dynamo_ray.core.release import Release
 from dynamo_ray.core.settings import MIB
@@ -90,6 +90,8 @@ class Reconciler:
         self._published = "", 0.0  # the token that was last put into the Secret, and when
         self._problem = ""  # why the last step failed
         self._chosen: Pod | None = None  # the pod that could be replaced in the last round
+        self._done = ""  # the digest of the values for which the last round found nothing to do
+        self._idle_since: dict[str, float] = {}  # of the nodes that serve nobody
 
     def run(self) -> None:
         while True:
@@ -105,6 +107,7 @@ class Reconciler:
         report = self._report(known, status)
         if report != known.report:
             self._write(report=report)
+        self._done = ""
         if (values := known.values) is None:
             self._note("the chart's hook has not recorded any values; run `helm upgrade`")
             return Step.WAIT
@@ -129,6 +132,7 @@ class Reconciler:
         elif step is Step.WAIT:
             self._note("the new settings wait until all pods are up to date and healthy")
         elif step is Step.DONE:
+            self._done = values.digest if seen and seen.is_updated else ""
             self._note("")
         else:
             self._take(step, names, values, len(report.pods))
@@ -137,12 +141,16 @@ class Reconciler:
     def _next_to_replace(
         self, storage: StorageSet, status: Status | None
     ) -> tuple[Pod | None, str]:
+        now, nodes = time.monotonic(), status.nodes if status else []
+        idle = (node.name for node in nodes if node.state in IDLE)
+        self._idle_since = {name: self._idle_since.get(name, now) for name in idle}
         if storage.is_updated or not storage.revision:
             return None, ""
         pods = storage_set.pods_of(self._api, storage)
         if status is None:
-            return next_to_replace(pods, {}, 0)
-        return next_to_replace(pods, statuses_of(status), status.moving)
+            return next_to_replace(pods, {}, 0, {})
+        idle_s = {name: now - since for name, since in self._idle_since.items()}
+        return next_to_replace(pods, statuses_of(status), status.moving, idle_s)
 
     def _begin_applying(self, known: state.State) -> bool:
         """Make the hook wait for the members' restarts. Return False if it has come first."""
@@ -201,7 +209,7 @@ class Reconciler:
 
     def _report(self, known: state.State, status: Status | None) -> Report:
         report = known.report or Report(self._image)
-        report = report._replace(image=self._image, problem=self._problem)
+        report = report._replace(image=self._image, problem=self._problem, done=self._done)
         if status is None:
             return report
         pods = sorted({node.machine for node in status.nodes})

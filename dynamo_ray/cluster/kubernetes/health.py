@@ -7,7 +7,7 @@ from pathlib import Path
 
 from dynamo_ray.admin.status import statuses_of
 from dynamo_ray.cluster.connecting.by_address import arguments_for, status_and_token
-from dynamo_ray.cluster.kubernetes import storage_set
+from dynamo_ray.cluster.kubernetes import state, storage_set
 from dynamo_ray.cluster.kubernetes.api import Api, ApiError
 from dynamo_ray.core.membership.pod_updates import waiting_for_partitions
 from dynamo_ray.errors import AuthenticationError, DynamoError
@@ -38,13 +38,15 @@ def problem_of_pods(api: Api, name: str, address: str, digest: str) -> str:
     nodes, problem = nodes_and_problem(address)
     # The pods come last, so that a verdict is never older than the news of a pod's end.
     try:
-        storage = storage_set.read(api, name)
+        report, storage = state.read(api, name).report, storage_set.read(api, name)
     except ApiError as error:
         return str(error)
     if storage is None or storage.digest != digest or not storage.is_updated:
         return "not all storage pods are up to date; see the log of the head's pod"
     if not storage.is_ready:
         return "not all storage pods are ready"
+    if not problem and (report is None or report.done != digest):  # members may have to restart
+        return "the head's pod has yet to apply the values; see its log"
     return problem or wrong_count(nodes, storage.replicas)
 
 

@@ -85,8 +85,8 @@ class Steps:
         absent = may_be_absent(with_data, time.monotonic() - self._began)
         waiting = command_for(__name__, "check_joined", [str(absent), *values.pods(self._name)])
         start += [f"--r={values.r}", f"--durability={values.durability}"]
-        start += [f"--node-memory={values.node_memory}", f"--encrypt={values.encrypt}"]
-        start += [f"--redis-port={values.redis_port}"]
+        start += [f"--encrypt={values.encrypt}", f"--redis-port={values.redis_port}"]
+        # The memory limit is a step of its own, because one below the present use fails a start.
         return [waiting, start]
 
 

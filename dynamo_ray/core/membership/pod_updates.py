@@ -4,12 +4,14 @@ Kubernetes cannot decide that. It knows only whether a pod is ready, which a pod
 coordinator serves, and the order in which it replaces pods differs between its releases.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from dynamo_ray.core.membership.health import Problem, Statuses, problems
 from dynamo_ray.core.membership.rolling import awaits_room
 
+IDLE = "down", "starting", "recovering"  # the states of a node that serves nobody
+IDLE_S = 60.0  # after which such a node is not merely paused
 SHORTAGES = "full", "read-only"  # the states of a node that has no room
 # What a node lacks itself is no reason to keep it, unlike what only that node has.
 OWN_LACKS = "state", "doubted", "behind", "votes", "unhealed", "check"
@@ -25,13 +27,16 @@ class Pod(NamedTuple):
     is_ending: bool = False
 
 
-def next_to_replace(pods: Sequence[Pod], statuses: Statuses, moving: int) -> tuple[Pod | None, str]:
+def next_to_replace(
+    pods: Sequence[Pod], statuses: Statuses, moving: int, idle_s: Mapping[str, float]
+) -> tuple[Pod | None, str]:
     """Return the pod to delete now, or else None and what the update waits for, if anything.
 
     `statuses` has every member's, or is empty if none answers. `moving` counts the transfers.
+    `idle_s` says for how long each node has been `IDLE`.
     """
     outdated = [pod for pod in reversed(pods) if not pod.is_updated]
-    obstacles = [_obstacle(pod, pods, statuses, moving) for pod in outdated]
+    obstacles = [_obstacle(pod, pods, statuses, moving, idle_s) for pod in outdated]
     if "" in obstacles:
         return outdated[obstacles.index("")], ""
     return None, next(iter(obstacles), "")
@@ -43,12 +48,17 @@ def waiting_for_partitions(statuses: Statuses) -> dict[str, str]:
     return {name: f"{name} has no partitions yet" for name in new}
 
 
-def _obstacle(pod: Pod, pods: Sequence[Pod], statuses: Statuses, moving: int) -> str:
+def _obstacle(
+    pod: Pod, pods: Sequence[Pod], statuses: Statuses, moving: int, idle_s: Mapping[str, float]
+) -> str:
     if ending := [one.name for one in pods if one.is_ending]:
         return f"{ending[0]} is still ending"
     own = {name for name, one in statuses.items() if one.get("machine") == pod.name}
     # Such a pod takes nothing away, and the update may be its cure.
     if not pod.is_ready and all(statuses[name]["state"] == "down" for name in own):
+        return ""
+    has_stand_in = any(one.is_ready for one in pods if one != pod)  # for its coordinator
+    if has_stand_in and any(idle_s.get(name, 0) >= IDLE_S for name in own):
         return ""
     if not statuses:
         return "no member answers"
@@ -65,10 +75,10 @@ def _obstacle(pod: Pod, pods: Sequence[Pod], statuses: Statuses, moving: int) ->
 
 def _blocks(problem: Problem, statuses: Statuses, own: set[str], full: set[str]) -> bool:
     """Return whether `problem` keeps the members `own` from going."""
-    if problem.member in own:
-        return problem.kind not in OWN_LACKS
     if problem.kind in ("hints", "skipped"):  # both name the nodes that lack the writes
         return not (own | full).issuperset(statuses[problem.member][problem.kind])
+    if problem.member in own:
+        return problem.kind not in OWN_LACKS
     if problem.kind == "state":
         return problem.member not in full or statuses[problem.member]["state"] not in SHORTAGES
     return not awaits_room(problem, statuses, full)

@@ -169,6 +169,17 @@ def test_pods_that_cannot_start_are_replaced_although_no_member_answers(store):
     assert store.ending() == ["carts-1"]
 
 
+def test_head_counts_for_how_long_a_node_has_been_down(store, monkeypatch):
+    store.change_template()
+    status = store.status()
+    status.nodes[:2] = [NodeStatus(f"n{at}", "down", machine=f"carts-{at}") for at in range(2)]
+    store.loop._status = lambda: status
+    for now, ending in (0, []), (59, []), (60, []), (62, ["carts-1"]):
+        monkeypatch.setattr(head, "time", mock.Mock(monotonic=lambda now=now: now))
+        store.loop.take_step()
+        assert store.ending() == ending
+
+
 def test_memory_limit_that_would_stop_writes_waits_and_holds_up_no_new_node(store):
     store.memory = {"used": 900 * 2**20, "bound": 2**32, "machine": 2**33}
     store.roll_out(FIRST._replace(node_memory="10%"))
@@ -178,6 +189,12 @@ def test_memory_limit_that_would_stop_writes_waits_and_holds_up_no_new_node(stor
     assert store.settle()[0] == (Step.ADD_NODE, "first")
 
 
+def change_settings(store):
+    store.problem = "error: refused"
+    store.roll_out(SECOND._replace(digest="first"))
+    store.settle()
+
+
 @pytest.mark.parametrize(
     ("change", "named"),
     [
@@ -185,6 +202,7 @@ def test_memory_limit_that_would_stop_writes_waits_and_holds_up_no_new_node(stor
         (lambda store: setattr(store, "is_healthy", False), "still being moved"),
         (lambda store: store.change_template(), "up to date"),
         (lambda store: store.roll_out(SECOND), "up to date"),
+        (change_settings, "yet to apply"),
         (lambda store: store.counts.update(readyReplicas=2), "are ready"),
         (lambda store: store.api.pop(("statefulsets", "carts")), "up to date"),
     ],
@@ -194,6 +212,7 @@ def test_health_pod_allows_an_eviction_only_if_the_store_is_healthy_and_up_to_da
 ):
     monkeypatch.setenv("DYNAMO_RAY_TOKEN", "token")
     monkeypatch.setattr(health, "status_and_token", lambda _: (store.status(), "token"))
+    store.settle()  # which reports the end of the last round
     change(store)
     problem = health.problem_of_pods(store.api, "carts", "carts:7400", "first")
     assert named in problem and bool(named) == bool(problem)

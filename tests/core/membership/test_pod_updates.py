@@ -23,12 +23,12 @@ STATES = {
 }
 
 
-def chosen(nodes, updated=(), moving=0):
+def chosen(nodes, updated=(), moving=0, **idle_s):
     """Return the ordinal of the pod to replace, or None. `nodes` has states or statuses."""
     rows = [STATES[one] if isinstance(one, str) else (one, True, False) for one in nodes]
     pods = [Pod(str(at), "uid", at in updated, *row[1:]) for at, row in enumerate(rows)]
     statuses = {f"n{at}": row[0] | {"machine": str(at)} for at, row in enumerate(rows)}
-    pod, obstacle = next_to_replace(pods, statuses, moving)
+    pod, obstacle = next_to_replace(pods, statuses, moving, idle_s)
     assert bool(obstacle) == (pod is None and len(updated) < len(nodes))
     return pod and int(pod.name)
 
@@ -55,11 +55,23 @@ def test_full_pods_get_their_memory_one_by_one():
     assert chosen(["full", "full", hints], updated=[2]) == 1
 
 
+def test_full_pods_are_not_held_up_by_their_hints_for_each_other():
+    nodes = [FULL | {"hints": {f"n{(at + 1) % 3}": 1}} for at in range(3)]
+    assert chosen(nodes) == 2
+
+
+def test_pod_whose_node_has_long_served_nobody_is_replaced_while_others_are_down():
+    nodes = ["whole", "silent", "silent"]
+    assert chosen(nodes, n1=59, n2=59) is None
+    assert chosen(nodes, n1=60, n2=59) == 1
+    assert chosen(["dead", "dead", "silent"], updated=[0, 1], n2=60) is None, "the last coordinator"
+
+
 def test_dead_pods_are_replaced_also_if_nothing_else_runs():
     assert chosen(["dead", "dead", "dead"], updated=[2]) == 1
     pods = [Pod("0", "a", is_updated=False, is_ready=False), Pod("1", "b", is_updated=False)]
-    assert next_to_replace(pods, {}, 0) == (pods[0], "")
-    assert next_to_replace(pods[1:], {}, 0) == (None, "no member answers")
+    assert next_to_replace(pods, {}, 0, {}) == (pods[0], "")
+    assert next_to_replace(pods[1:], {}, 0, {}) == (None, "no member answers")
 
 
 @pytest.mark.parametrize(

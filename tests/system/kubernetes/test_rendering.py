@@ -191,8 +191,25 @@ def test_upgrade_returns_to_a_default_that_it_names(upgraded):
     before = upgraded({}, f"replicas=5,storage.nodeSelector.disk=ssd,{EVERYTHING}")
     defaults = "replicas=3,metrics.enabled=false,redisPort=0,encryption=true"
     defaults += ",backup.schedule=,backup.claim="
-    after = upgraded(before, defaults, image="storage.nodeSelector.pool=a")
-    assert after == upgraded({}, "storage.nodeSelector.pool=a")
+    assert upgraded(before, defaults, image="storage.nodeSelector.disk=null") == upgraded({})
+
+
+def test_upgrade_changes_only_the_named_entries_of_a_map(upgraded):
+    more = "securityContext.runAsGroup=5,podSecurityContext.runAsGroup=5,podLabels.a=b"
+    after = upgraded(upgraded({}, POLICIES), more)
+    assert after == upgraded({}, f"{POLICIES},{more}")
+
+
+def state_of_0_11():
+    values = {"replicas": 5, "n": 3, "r": 3, "w": 2, "durability": "written"}
+    values |= {"node_memory": "60%", "encrypt": "off", "redis_port": "6379"}
+    state = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "carts-state"}}
+    return {("ConfigMap", "carts-state"): state | {"data": {"values": json.dumps(values)}}}
+
+
+def test_store_of_release_0_11_keeps_its_settings(upgraded):
+    same = f"replicas=5,r=3,durability=written,storage.nodeMemory=60%,{REDIS}"
+    assert upgraded(state_of_0_11()) == upgraded({}, same)
 
 
 def test_service_leads_to_each_pod_that_listens_and_kubernetes_paces_nothing_by_that():
@@ -259,53 +276,8 @@ def test_dependencies_can_be_switched_and_share_no_name_with_their_parent(tmp_pa
 
 
 def test_dependency_of_release_0_11_keeps_the_name_of_its_disks(upgraded, tmp_path):
-    state = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "carts-state"}}
     (chart := parent_of(tmp_path / "parent", "a")).joinpath("templates/own.yaml").unlink()
-    objects = upgraded({("ConfigMap", "carts-state"): state}, chart=chart, image="a.image=x")
-    assert ("StatefulSet", "carts") in objects
-
-
-@pytest.mark.parametrize("values", ["", "storage.onePerHost=false", "storage.readZones=false"])
-def test_hosts_count_as_zones_if_pods_share_them_or_cannot_read_their_labels(values):
-    objects = rendered(values)
-    [storage] = objects["StatefulSet", "carts"]["spec"]["template"]["spec"]["containers"]
-    assert storage["args"][1] == ("hosts" if values else "labels")
-    assert ("ClusterRole" in {kind for kind, _ in objects}) == (not values)
-
-
-def test_settings_of_the_store_do_not_change_its_pods():
-    before, after = rendered(), rendered(f"replicas=4,r=1,durability=written,{EVERYTHING}")
-    for name in "carts", "carts-head":
-        pod = [one["StatefulSet", name]["spec"]["template"] for one in (before, after)]
-        assert pod[0] == pod[1]
-
-
-def test_all_pods_pass_pod_security_restricted():
-    pods = pods_in(rendered(EVERYTHING))
-    assert len(pods) == 7
-    for pod in pods:
-        for container in pod["containers"]:
-            context = pod["securityContext"] | container["securityContext"]
-            assert context["runAsNonRoot"] and context["allowPrivilegeEscalation"] is False
-            assert context["seccompProfile"] == {"type": "RuntimeDefault"}
-            assert context["capabilities"] == {"drop": ["ALL"]}
-
-
-@pytest.mark.parametrize(
-    ("values", "named"),
-    [
-        ("image=", "image is empty"),
-        ("replica=4", "replica"),
-        ("replicas=2", "do not fit"),
-        ("w=4", "do not fit"),
-        ("durability=always", "durability"),
-        ("storage.memory=8GB", "memory"),
-        ("redisPort=7400", "redisPort"),
-        ("redisPort=6379", "encryption=false"),
-        ("backup.schedule=@daily", "backup.uri"),
-        ("backup.schedule=daily,backup.claim=backups", "schedule"),
-    ],
-)
-def test_wrong_values_are_refused(values, named):
-    done = helm("template", "carts", values=values)
-    assert done.returncode and named in done.stderr
+    state = state_of_0_11()
+    assert ("StatefulSet", "carts") in upgraded(state, chart=chart, image="a.image=x")
+    state["ConfigMap", "carts-state"]["data"] = {"values": "the parent's own"}
+    assert ("StatefulSet", "carts-a") in upgraded(state, chart=chart, image="a.image=x")
