@@ -14,6 +14,7 @@ import pytest
 from dynamo_ray.admin.status import NodeStatus
 from dynamo_ray.monitor import site
 from dynamo_ray.monitor.access import Access
+from dynamo_ray.monitor.history import History
 from dynamo_ray.monitor.http_server import Server
 from dynamo_ray.monitor.polling import Poller
 from dynamo_ray.monitor.site import Site
@@ -282,6 +283,28 @@ def test_state_is_unknown_without_fresh_data(served: Served, show: Show, fault, 
         save_picture(page, fault)
     expect(page.get_by_role("alert")).to_be_hidden()
     expect(page.locator("#sentence")).to_contain_text("All is well")
+
+
+def test_old_state_is_not_shown_for_a_new_server_or_another_cluster(served: Served, show: Show):
+    served.remember(seconds=5)
+    page, old = show(), served.poller.history
+    expect(page.locator("#sentence")).to_contain_text("All is well")
+    served.poller.history = History()  # as in a server whose first search has not ended
+    expect(page).to_have_title("? carts: The cluster's state is unknown.")
+    expect(page.locator("#verdict")).to_have_attribute("data-level", "unknown")
+    served.poller.history = old
+    expect(page.locator("#sentence")).to_contain_text("All is well")
+
+    held, other = [], History()
+    page.route("**/story.json?since=0&ring=", lambda route: held.append(route))
+    other.add(replace(old.now, status=replace(old.now.status, name="other", cluster_id="ff")))
+    served.poller.history = other
+    while not held:
+        page.clock.run_for(100)
+    assert page.title() == "? carts: The cluster's state is unknown."
+    expect(page.locator("#tiles")).not_to_contain_text("3 of 3 up")
+    page.unroute_all()
+    expect(page).to_have_title(re.compile("^other: "))
 
 
 def test_tab_that_was_hidden_for_long_shows_no_old_state(served: Served, show: Show) -> None:

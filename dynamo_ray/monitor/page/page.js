@@ -4,11 +4,11 @@ import * as chart from "./chart.js";
 import * as ring from "./ring.js";
 import {$, brief, clock, count, counted, element, fill, kind, latency, rate, say, share, sign, size, word} from "./parts.js";
 
-const HOUR_S = 3600, PATIENCE_MS = 5000;
+const HOUR_S = 3600, PATIENCE_MS = 5000, ASKING = "Asking the members …";
 const SIGNS = {good: "M12 2a10 10 0 1 0 .01 0ZM7 12.5l3.5 3.5 6.5-7.5", heals: "M12 2a10 10 0 1 0 .01 0ZM12 7v10M7 12h10",
   warn: "M12 2.5L22.5 21h-21ZM12 9v6M12 17.2v1.3", bad: "M12 2a10 10 0 1 0 .01 0ZM8 8l8 8M16 8l-8 8", away: "M12 2a10 10 0 1 0 .01 0ZM7 12h10",
   unknown: "M12 2a10 10 0 1 0 .01 0ZM9 9.5a3 3 0 1 1 3 3v1.5M12 17v.5"};
-const view = {summary: null, seconds: null, range: 120, pinned: null, pointed: null, lostSince: null, answeredAt: 0, problem: ""};
+const view = {summary: null, seconds: null, range: 120, pinned: null, pointed: null, lostSince: null, answeredAt: 0, problem: "", startsOver: false};
 const moment = () => view.pointed ?? view.pinned;
 
 // ---- fetching
@@ -18,15 +18,15 @@ async function ask() {
   clearTimeout(timer);
   if (isAsking || document.hidden || view.summary?.ended) return;
   isAsking = true;
-  const since = view.seconds?.at.at(-1) ?? 0;
+  const [since, ringId] = view.startsOver ? [0, ""] : [view.seconds?.at.at(-1) ?? 0, view.summary?.ring ?? ""];
   try {
-    const reply = await fetch(`story.json?since=${since}&ring=${view.summary?.ring ?? ""}`, {cache: "no-store", signal: AbortSignal.timeout(PATIENCE_MS)});
+    const reply = await fetch(`story.json?since=${since}&ring=${ringId}`, {cache: "no-store", signal: AbortSignal.timeout(PATIENCE_MS)});
     if (!reply.ok) throw new Error(reply.status);
     const summary = await reply.json();
     view.lostSince = null;
     view.answeredAt = Date.now();
     view.problem = summary.is_blind ? `Cannot watch the cluster: ${summary.problem}`
-      : summary.at ? "" : summary.problem && `Waiting for the cluster: ${summary.problem}`;
+      : summary.at ? "" : summary.problem ? `Waiting for the cluster: ${summary.problem}` : ASKING;
     if (summary.at) take(summary);
   } catch (problem) {
     view.lostSince ??= Date.now() / 1000;
@@ -38,9 +38,10 @@ async function ask() {
 }
 
 function take(summary) {
-  const before = view.seconds;
-  if (before && (view.summary.cluster_id !== summary.cluster_id || summary.at < view.summary.at)) {
-    view.summary = view.seconds = null;  // the cluster changed or time went backwards, so refetch everything
+  const before = view.startsOver ? null : view.seconds;
+  view.startsOver = Boolean(before) && (view.summary.cluster_id !== summary.cluster_id || summary.at < view.summary.at);
+  if (view.startsOver) {  // the cluster changed or time went backwards, so refetch everything
+    view.problem ||= ASKING;
     return;
   }
   if (!before) view.seconds = summary.seconds;
@@ -76,7 +77,7 @@ function known() {
 
 function show() {
   const summary = known(), lost = doubt();
-  if (!summary) return say($("sentence"), lost || "Asking the members …");
+  if (!summary) return say($("sentence"), lost || ASKING);
   document.querySelector("main").classList.remove("waiting");
   $("lost").hidden = !lost;
   say($("lost"), lost);
