@@ -117,8 +117,8 @@ class UnsafeChangeError(DynamoError):
         some = ", ".join(map(str, partitions[:5])) + (", …" if len(partitions) > 5 else "")
         super().__init__(
             f"{len(partitions)} partitions ({some}) have fewer than {least} living copies; first"
-            f" bring back {', '.join(absent) or 'their nodes'}, or give up those that are lost for"
-            " good with `dynamo-ray node replace NODE --force`, which can lose writes"
+            f" bring back {', '.join(absent) or 'their nodes'}; if they are lost for good,"
+            " `dynamo-ray status` says what to do"
         )
         self.partitions = tuple(partitions)
         self.least = least

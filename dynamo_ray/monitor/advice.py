@@ -8,7 +8,8 @@ from dynamo_ray.admin.status import NodeStatus, Status
 from dynamo_ray.core.autoscaling.setting import REPLACE_AFTER_S
 from dynamo_ray.core.membership.cluster_time import SLEW
 from dynamo_ray.core.membership.health import Problem
-from dynamo_ray.core.node.dead_data import how_to_make_room, how_to_shorten
+from dynamo_ray.core.node.dead_data import Surroundings, how_to_make_room, how_to_shorten
+from dynamo_ray.core.node.new_nodes import Seat
 from dynamo_ray.core.node.unsynced import is_sync_late
 from dynamo_ray.core.settings import MIB, Limits
 from dynamo_ray.monitor.formatting import duration, join_names, size
@@ -18,8 +19,10 @@ MIN_KEPT_BYTES = 16_000_000  # less is not worth a weaker guarantee
 
 def room_advice(status: Status, node: NodeStatus) -> str:
     """Say how to make room on a node that is short of memory."""
-    machines = [one.machine for one in status.nodes if one.weight]
-    return how_to_make_room(node.memory, machines, status.absent.nodes, status.name, status.grace_s)
+    seats = {one.name: Seat(one.zone, one.machine, one.weight) for one in status.nodes}
+    down, memories = status.absent.nodes, [one.memory for one in status.nodes]
+    around = Surroundings(status.name, status.n, status.grace_s, seats, down, memories)
+    return how_to_make_room(node.name, node.memory, around)
 
 
 def tombstones_wait(status: Status) -> bool:

@@ -30,18 +30,19 @@ SETTINGS = Settings(partitions=8, times=Times(suspect_s=60.0))
 class Managed(node_changes.NodeChanges):
     """Three nodes. With `machines`, Ray has these, and each of the first three has a node.
 
+    `zones` has the zone of each machine, or without machines that of each node.
     `disk_bytes` is the size of each machine's disk. All files of its nodes count against it.
     """
 
     name = NAME
 
-    def __init__(self, folder, patch, stack: ExitStack, machines=(), disk_bytes=0):
+    def __init__(self, folder, patch, stack: ExitStack, machines=(), disk_bytes=0, zones=()):
         self._patch, self._machines, self._disk_bytes = patch, machines, disk_bytes
-        self._kv = {}
+        self._kv, self._zones = {}, zones or [""] * 4
         self.threaded = Threaded(folder, nodes=3, coordinators=1, settings=SETTINGS)
         self.cluster, self.run = self.threaded.cluster, self.threaded.run
-        homes = zip(self.cluster.config.members, machines or [""] * 3, strict=False)
-        members = tuple(replace(one, machine=machine) for one, machine in homes)
+        homes = zip(self.cluster.config.members, machines or [""] * 3, self._zones, strict=False)
+        members = tuple(replace(one, machine=machine, zone=zone) for one, machine, zone in homes)
         self.config = self.cluster.config = replace(self.cluster.config, name=NAME, members=members)
         self._replace_ray()
         known_as(NAME, stack.enter_context(self.threaded))
@@ -66,7 +67,8 @@ class Managed(node_changes.NodeChanges):
         patch(additions, interrupted=nothing, noted=lambda *_: nullcontext())
         patch(autoscaling, on_resize=nothing)
         patch(placement, do_on=lambda _, work, *given: work(*given), name_disks=nothing)
-        patch(presence, machines_for_node=lambda *_: [Machine(m, "", "") for m in self._machines])
+        machines = [Machine(*one, "") for one in zip(self._machines, self._zones, strict=False)]
+        patch(presence, machines_for_node=lambda *_: machines)
         patch(rolling_restart, observe=self._observe)
         patch(reconfiguring, _save=nothing)
         patch(ray_internals, kv_get=lambda key, namespace: self._kv.get(key), kv_put=self._kv_put)

@@ -11,6 +11,7 @@ from math import ceil
 
 import pytest
 
+from dynamo_ray.add_ons.redis.logic.failures import FULL
 from dynamo_ray.errors import DynamoError
 from dynamo_ray.monitor import advice
 from dynamo_ray.server import host
@@ -154,6 +155,24 @@ def test_full_memory(operator, monkeypatch, case, remedy):
     operator.see_the_end(["down", "up", "up"] if is_down else ["up"] * (3 + (remedy == ADD)))
 
 
+@pytest.mark.parametrize("machines", [(), (*MACHINES, "m5", "m6")])
+def test_full_memory_with_zones(operator, monkeypatch, machines):
+    little_memory(monkeypatch, "2MiB")
+    operator.start(machines=machines, zones="abcabc")
+    operator.fill()
+    named = FULL_MEMORY["size"]
+    error = soon(operator.put, lambda done: len(remedies_in(done.err)) == len(named)).err
+    for text in (error, operator.status().partition("to make room")[2]):
+        assert "in each of the zones 'a', 'b', 'c' with" in " ".join(text.split())
+    for _ in range(3 if machines else 1):  # without machines, the command names all three zones
+        operator.follow(chosen(error, named, ADD))
+    operator.see_the_end(["up"] * 6)
+
+
+def test_redis_error_leaves_the_remedies_to_status():
+    assert FULL.endswith("had no effect; `dynamo-ray status` says how to make room")
+
+
 def test_node_that_would_only_divide_a_full_machine_is_refused(operator, monkeypatch):
     little_share(monkeypatch)
     operator.start()
@@ -240,13 +259,17 @@ def test_node_that_is_down(operator, monkeypatch, is_full, remedy):
 
 
 @pytest.mark.parametrize("remedy", [BRING, REPLACE])
-def test_change_that_is_refused_because_most_nodes_are_down(operator, remedy):
+def test_change_that_is_refused_because_most_nodes_are_down(operator, monkeypatch, remedy):
+    monkeypatch.setattr(advice, "REPLACE_AFTER_S", 0)
     operator.start()
     operator.kill("n2", "n3")
     done = operator.dr("node", "add", "--yes")
-    command = chosen(done.err, [BRING, REPLACE], remedy)
-    for one in dict.fromkeys(command.replace("NODE", name) for name in ("n2", "n3")):
-        operator.follow(one)
+    command = chosen(done.err, [BRING], BRING)
+    assert "--force" not in done.err and "`dynamo-ray status`" in done.err
+    if remedy == REPLACE:
+        [line] = [one for one in operator.status().splitlines() if "lost for good" in one]
+        command = chosen(line, [REPLACE], REPLACE)
+    operator.follow(command)
     if remedy == REPLACE:  # most votes on exact keys are lost with them, as `status` then says
         done = soon(lambda: operator.dr("status"), lambda done: b"accept-loss" in done.out)
         assert "repair accept-loss" in remedies_in(done.out.decode())

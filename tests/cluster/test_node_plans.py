@@ -97,6 +97,16 @@ def test_drain_of_node_that_is_not_up_is_refused(state: str) -> None:
         weight_planner("n2", 0)(RING, {**UP, "n2": state})
 
 
+@pytest.mark.parametrize("state", ["starting", "recovering"])
+@pytest.mark.parametrize(
+    "planner", [weight_planner("n2", 0), replace_planner("n2", new_member("n6"))]
+)
+def test_change_of_a_node_that_is_coming_up_advises_to_wait(planner, state: str) -> None:
+    with pytest.raises((BadRequestError, UnavailableError), match="wait until it is up") as raised:
+        planner(RING, {**UP, "n2": state})
+    assert "dynamo-ray node" not in str(raised.value)
+
+
 def test_drain_of_suspected_node_is_allowed() -> None:
     assert weight_planner("n2", 0)(RING, {**UP, "n2": "suspected by 1"}).moves
 

@@ -75,6 +75,8 @@ def weight_planner(name: str, weight: float) -> Planner:
     def planner(ring: Ring, states: States) -> Plan:
         known = member_of(ring, name)
         state = states.get(name, "down")
+        if state in _STARTING_STATES:
+            raise StepFailedError(f"node {name!r} is {state}; wait until it is up")
         if not _is_responsive(state) and known.node in ring.drained:
             raise StepFailedError(
                 f"node {name!r} is drained and {state}; start it, or remove it with `dynamo-ray"
@@ -124,10 +126,12 @@ def replace_planner(old: str, new: Member, forced: bool = False) -> Planner:
         known = member_of(ring, old)
         state = states.get(old, "down")
         if not forced and (_is_responsive(state) or state in _STARTING_STATES):
+            instead = f"add a node and run `dynamo-ray node remove {old}`"
+            if state in _STARTING_STATES:
+                instead = "wait until it is up"
             raise BadRequestError(
-                f"node {old!r} is {state}, and replacing a live node can lose data; instead add"
-                f" a node and run `dynamo-ray node remove {old}`, or force the change (--force, or"
-                " force=True)"
+                f"node {old!r} is {state}, and replacing a live node can lose data; instead"
+                f" {instead}, or force the change (--force, or force=True)"
             )
         member = replace(new, weight=known.weight)
         change = _validated(lambda: plan(ring, replaced={old: member}))

@@ -164,8 +164,7 @@ def _change_memory(
     observed = actors.rolling_restart.observe(cluster)
     if (risk := limit_objection(observed.described, memory)) and not force:
         raise SettingsError(
-            f"{risk}; give a higher limit, or delete keys first, or to accept that, add --force"
-            " (force=True)"
+            f"{risk}, or delete keys first, or to accept that, add --force (force=True)"
         )
     cluster_id = observed.place.config.cluster_id
     before = live_settings.read(cluster_id).node_memory or observed.place.node_memory

@@ -228,7 +228,7 @@ def _check_memory_limit(stored: StoredCluster, nodes: dict[str, Any]) -> None:
         return
     statuses = fleet.polling.describe(nodes, fleet.timeouts.CALL_S)
     if why := limit_objection(statuses, stored.node_memory, saved.node_memory or SHARE):
-        raise SettingsError(f"{why}; give a higher limit, or omit the option to keep the old one")
+        raise SettingsError(f"{why}, or omit the option to keep the old one")
 
 
 def _wait_until_healthy(cluster: str, limit_s: float) -> None:

@@ -6,9 +6,10 @@ from typing import Any
 from dynamo_ray.core.membership.absence import absence_of
 from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.membership.slots import Placement
-from dynamo_ray.core.node.dead_data import how_to_make_room, split_of
+from dynamo_ray.core.node.dead_data import Surroundings, how_to_make_room, split_of
 from dynamo_ray.core.node.memory import estimate_memory
 from dynamo_ray.core.node.memory_limit import MemoryLimit
+from dynamo_ray.core.node.new_nodes import Seat
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.node.space import DiskSpace
 from dynamo_ray.core.node.trend import Trend
@@ -75,13 +76,14 @@ class Capacity:
             self._next_advice_s = now_s + ADVICE_EVERY_S
             status = get_status()
             config, down = placement.config, absence_of(placement, status["suspected"]).nodes
-            memory.advice = how_to_make_room(
-                status["memory"] | split_of(status),
-                [one.machine for one in placement.ring.members if one.weight],
-                down,
-                config.name,
-                config.settings.times.grace_s,
+            ring, figures = placement.ring, status["memory"] | split_of(status)
+            seats = {one.name: Seat(one.zone, one.machine, one.weight) for one in ring.members}
+            name = next(
+                (one.name for one in ring.members if one.node == self._node.replica.node), ""
             )
+            grace_s = config.settings.times.grace_s
+            around = Surroundings(config.name, ring.copies, grace_s, seats, down)
+            memory.advice = how_to_make_room(name, figures, around)
 
     def status(self) -> dict[str, Any]:
         memory = self._admission.memory

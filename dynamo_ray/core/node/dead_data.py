@@ -4,9 +4,10 @@ Dead data is the deleted and expired keys that the node has not removed yet.
 """
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from dynamo_ray.core.node.memory_limit import ROOM_RATIO, limit_in
+from dynamo_ray.core.node.new_nodes import Seat, relieving
 
 # From this share of the data, removing the dead part is worth waiting for.
 NOTABLE_SHARE = 0.1
@@ -30,32 +31,39 @@ def split_of(status: Mapping[str, Any]) -> dict[str, int]:
     }
 
 
-def how_to_make_room(
-    memory: Mapping[str, Any],
-    machines: Sequence[str],
-    down: Sequence[str],
-    cluster: str,
-    grace_s: float,
-) -> str:
+class Surroundings(NamedTuple):
+    """What the remedies for one node depend on in its cluster."""
+
+    cluster: str
+    copies: int
+    grace_s: float
+    seats: Mapping[str, Seat]  # of all nodes, by name
+    down: Sequence[str] = ()
+    memories: Sequence[Mapping[str, Any]] = ()  # the nodes' `memory` statuses, as far as known
+
+
+def how_to_make_room(name: str, memory: Mapping[str, Any], around: Surroundings) -> str:
     """Return the remedies that work now for a node that is short of memory, the safe ones first.
 
-    `memory` is the node's status of that name, with its `split_of`. `machines` has the machine of
-    each node that is not drained, and `down` names the nodes that are down.
+    `memory` is the node's status of that name, with its `split_of`.
     """
+    cluster, grace_s, down = around.cluster, around.grace_s, around.down
     dead = memory.get("dead", 0)
     share = dead / max(1, dead + memory.get("live", 0))
     remedies = []
-    if higher := limit_in(memory).higher(memory.get("nodes", 1), memory.get("used", 0)):
+    own = limit_in(memory).higher(memory.get("nodes", 1), memory.get("used", 0))
+    if higher := _suiting_all(own, memory, around.memories):
         command = f"dynamo-ray settings -c {cluster} node_memory={higher}"
         remedies.append(f"raise the limit with `{command}`")
     # A new node would wait for its share of the absent nodes' partitions.
-    if not down and (nodes := _nodes_to_add(memory, machines)):
-        remedies.append(f"add {nodes} with `dynamo-ray node add -c {cluster}`")
+    if not down and (adding := _how_to_add_nodes(name, memory, around)):
+        remedies.append(adding)
     if share <= 1 - NOTABLE_SHARE:
         usage = f"dynamo-ray usage -c {cluster}"
         remedies.append(f"delete keys (`{usage}` shows which take the memory)")
     if not higher:
-        remedies.append("give the machine more memory")
+        smaller = "the smaller machines more memory, and then raise node_memory"
+        remedies.append(f"give {smaller}" if own else "give the machine more memory")
     usual = ", or ".join(remedies)
     if share < NOTABLE_SHARE:
         return usual
@@ -68,20 +76,48 @@ def how_to_make_room(
     return f"{usual}; {cause}, and leave by themselves within minutes"
 
 
-def _nodes_to_add(memory: Mapping[str, Any], machines: Sequence[str]) -> str:
+def _suiting_all(
+    setting: str, memory: Mapping[str, Any], memories: Sequence[Mapping[str, Any]]
+) -> str:
+    """Return the `setting` proposed for one node, or one that harms no other node, or else ""."""
+    known = [one for one in memories if one.get("machine")]
+    if not setting or not any(_is_harmed(one, setting) for one in known):
+        return setting
+    others = [(limit_in(one), one.get("nodes", 1)) for one in known]
+    return limit_in(memory).higher(memory.get("nodes", 1), memory.get("used", 0), others)
+
+
+def _is_harmed(memory: Mapping[str, Any], setting: str) -> bool:
+    """Return whether `setting` would take a node's room, or raise its limit beyond what is safe."""
+    limit, nodes = limit_in(memory, setting), memory.get("nodes", 1)
+    if (bound := limit.bound(nodes)) < memory["bound"]:
+        return bool(memory["used"] >= ROOM_RATIO * bound)
+    return bound > memory["bound"] and not limit.is_safe(nodes)
+
+
+def _how_to_add_nodes(name: str, memory: Mapping[str, Any], around: Surroundings) -> str:
     """Return how many more nodes would give this one room, and where, or "" if none would."""
-    count, used, data = len(machines), memory.get("used", 0), memory.get("data", 0)
-    room = ROOM_RATIO * memory.get("bound", 0)
-    enough = (
-        more for more in range(1, 2 * count + 1) if used - data * more / (count + more) < room
-    )
-    if not (more := next(enough, 0)):
+    excess = memory.get("used", 0) - ROOM_RATIO * memory.get("bound", 0)
+    kept, seats = 1 - excess / max(1, memory.get("data", 0)), [*around.seats.values()]
+    count, zones = relieving(around.seats.get(name, Seat(weight=0)), seats, around.copies, kept)
+    if not count:
         return ""
-    if any(machines):  # a node beside another relieves only that one, as copies stay apart
-        return "a node on a further machine" if more == 1 else f"{more} nodes on further machines"
-    if not limit_in(memory).has_place_for(more, memory.get("nodes", 1)):
+    command, nodes = f"dynamo-ray node add -c {around.cluster}", f"{count} nodes"
+    has_zones, each = len({one.zone for one in seats}) > 1, "each of the zones"
+    where = f" in {each if zones[1:] else 'zone'} {', '.join(map(repr, zones))}" * has_zones
+    if any(one.machine for one in seats):  # a node takes its machine's zone
+        nodes = "a node on a further machine" if count == 1 else f"{nodes} on further machines"
+        return f"add {nodes}{where} with `{command}`"
+    if not limit_in(memory).has_place_for(count * len(zones), memory.get("nodes", 1)):
         return ""
-    return "a node" if more == 1 else f"{more} nodes, each"
+    commands = (command + f" --zone={_for_shell(zone)}" * bool(zone) for zone in zones)
+    nodes = f"a node{where}" if count == 1 else f"{nodes}{where}, each"
+    return f"add {nodes} with `{' && '.join(commands)}`"
+
+
+def _for_shell(text: str) -> str:
+    """Quote `text` as one word of a command. Pure code may not import shlex."""
+    return text if text.replace("-", "").isalnum() else "'" + text.replace("'", "'\\''") + "'"
 
 
 def how_to_shorten(cluster: str, grace_s: float) -> str:

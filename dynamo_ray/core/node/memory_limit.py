@@ -1,7 +1,7 @@
 """Turns the setting `node_memory` into a node's limit in bytes, and proposes a higher setting."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from math import ceil
 from typing import Any
 
@@ -57,7 +57,7 @@ class MemoryLimit:
 
     def bound(self, nodes: int) -> int:
         """Return the per-node limit in bytes if this machine runs `nodes` nodes; 0 if unknown."""
-        if not self._machine_bytes or (self._per_node_bytes and not self._exceeds_machine(nodes)):
+        if not self._machine_bytes or (self._per_node_bytes and not self.exceeds_machine(nodes)):
             return self._per_node_bytes
         share = max(self._shared_bytes // max(1, nodes), self.own + MIN_DATA_BYTES)
         return min(share, self._per_node_bytes or share)
@@ -66,8 +66,15 @@ class MemoryLimit:
         """Return whether `more` nodes beside the machine's `nodes` would bring further memory."""
         return self.bound(nodes + more) == self.bound(nodes) and not self.advice(nodes + more)
 
-    def higher(self, nodes: int, used: int) -> str:
-        """Return a higher setting that leaves room beyond `used`, or "" if none is safe here."""
+    def is_safe(self, nodes: int) -> bool:
+        """Return whether the limits that `nodes` nodes get add up to at most the safe total."""
+        return self.bound(nodes) * nodes <= self._safe_bytes
+
+    def higher(self, nodes: int, used: int, others: Iterable[tuple[MemoryLimit, int]] = ()) -> str:
+        """Return a higher setting that leaves room beyond `used`, or "" if none is safe here.
+
+        It is also safe on the machines of `others`, each given as its limit and number of nodes.
+        """
         if not (bound := self.bound(nodes)):
             return ""
         wanted = 2 * bound
@@ -75,6 +82,9 @@ class MemoryLimit:
             wanted *= 2
         wanted = ceil(wanted / MIB) * MIB
         wanted = min(wanted, self._safe_bytes // nodes or wanted)
+        for other, beside in others:
+            share = other._safe_bytes * self._machine_bytes // other._machine_bytes // nodes
+            wanted = min(wanted, other._safe_bytes // beside if self._per_node_bytes else share)
         text = f"{max(1, wanted // MIB)}MiB"
         if not self._per_node_bytes:  # a share also suits the machines of other sizes
             text = f"{max(1, 100 * wanted * nodes // self._machine_bytes)}%"
@@ -91,7 +101,7 @@ class MemoryLimit:
             return []
         each = f" for each of {nodes} nodes" if nodes > 1 and self._per_node_bytes else ""
         consequence = "a full node may run out of memory in a restart or repair"
-        if self._exceeds_machine(nodes):
+        if self.exceeds_machine(nodes):
             consequence = "a lower limit applies"
         return [
             f"node_memory is {self._text}{each}, but the machine or container has only"
@@ -100,7 +110,7 @@ class MemoryLimit:
             " `dynamo-ray settings node_memory=SIZE`"
         ]
 
-    def _exceeds_machine(self, nodes: int) -> bool:
+    def exceeds_machine(self, nodes: int) -> bool:
         """Return whether `nodes` nodes of the given size need more memory than the machine has."""
         return 0 < self._machine_bytes < self._per_node_bytes * max(1, nodes)
 

@@ -12,7 +12,7 @@ from typing import Any
 from dynamo_ray.core.membership.health import Statuses
 from dynamo_ray.core.membership.plan import Plan
 from dynamo_ray.core.membership.ring import Member, NodeId, by_name
-from dynamo_ray.core.node.memory import RESUME_RATIO
+from dynamo_ray.core.node.memory import RESUME_RATIO, WARN_RATIO
 from dynamo_ray.core.node.memory_limit import limit_in
 
 LEAST_FREE = 64 * 1024  # with less on its disk, a node cannot even save who owns a partition
@@ -22,21 +22,30 @@ MAX_NAMED = 3
 def limit_objection(statuses: Statuses, setting: str, earlier: str = "") -> str:
     """Check the memory limit `setting` against what the nodes use now.
 
-    A node whose limit stays the same is no reason to refuse. If the nodes have just started with
-    `setting`, pass the `earlier` one. Only a lower limit is refused then, as reads must go on.
+    It is refused if it lowers a node's limit below its use, or if it leaves a node full under a
+    higher limit and gives no other node room. If the nodes have just started with `setting`, pass
+    the `earlier` one. Only a lower limit is refused then, as reads must go on.
     """
-    short = {}
+    short, is_capped, lowers, relieves = {}, False, False, False
     for name, status in sorted(statuses.items()):
         if (memory := status.get("memory", {})).get("bound"):
-            nodes = memory.get("nodes", 1)
-            old, new = (limit_in(memory, text).bound(nodes) for text in (earlier, setting))
-            if (new < old or (new > old and not earlier)) and _is_full(memory["used"], new):
-                short[name] = f"{name} uses {_mb(memory['used'])}, and would get {_mb(new)}"
-    if not short:
+            nodes, used = memory.get("nodes", 1), memory["used"]
+            limit = limit_in(memory, setting)
+            old, new = limit_in(memory, earlier).bound(nodes), limit.bound(nodes)
+            if not _is_full(used, new):
+                relieves |= new > old and used >= WARN_RATIO * old
+            elif new < old or (new > old and not earlier):
+                short[name] = f"{name} uses {_mb(used)}, and would get {_mb(new)}"
+                lowers |= new < old
+                if limit.exceeds_machine(nodes):
+                    short[name] += f", as its machine has only {_mb(memory['machine'])}"
+                    is_capped = True
+    if not short or (relieves and not lowers):
         return ""
+    remedy = "first give such a machine more memory" if is_capped else "give a higher limit"
     return (
         f"node_memory={setting} leaves no room, so new data would be refused ({_listed(short)});"
-        " a node's use includes its process, not only its keys"
+        f" a node's use includes its process, not only its keys; {remedy}"
     )
 
 

@@ -1,15 +1,17 @@
 """Tests of the checks that foresee a node without room, and of the remedies for one."""
 
 import re
+import shlex
 from dataclasses import replace
 
 import pytest
 
 from dynamo_ray.core.membership.cluster_config import ClusterConfig
 from dynamo_ray.core.membership.plan import plan
-from dynamo_ray.core.membership.ring import Member
-from dynamo_ray.core.node.dead_data import how_to_make_room
+from dynamo_ray.core.membership.ring import Member, claim
+from dynamo_ray.core.node.dead_data import Surroundings, how_to_make_room
 from dynamo_ray.core.node.memory_limit import MemoryLimit
+from dynamo_ray.core.node.new_nodes import Seat, relieving
 from dynamo_ray.core.node.room import limit_objection, plan_objection
 from dynamo_ray.core.settings import Settings
 
@@ -21,6 +23,13 @@ def memory(used_mb, setting="1GB", nodes=1, machine=64 * GB, **more):
     limit, used = MemoryLimit(setting, machine, 100 * MB), used_mb * MB
     figures = {"used": used, "data": used - limit.own, "bound": limit.bound(nodes), "nodes": nodes}
     return limit.status() | figures | more
+
+
+def advice_for(now, machines, grace_s=0, others=(), zones=""):
+    places = zip(zones or [""] * len(machines), machines, strict=True)
+    seats = {f"n{at}": Seat(*place) for at, place in enumerate(places, 1)}
+    around = Surroundings("shop", min(3, len(seats)), grace_s, seats, (), [now, *others])
+    return how_to_make_room("n1", now, around)
 
 
 def ring_of(*machines):
@@ -113,7 +122,7 @@ def test_replacement_and_rebalance_are_never_refused_for_room():
 def test_advised_limit_is_accepted_safe_and_enough(gb, nodes, setting, fill):
     now = memory(0, setting, nodes, gb * GB)
     now["used"] = int(fill * now["bound"])
-    text = how_to_make_room(now, [""] * nodes, [], "shop", 0)
+    text = advice_for(now, [""] * nodes)
     if found := re.search(r"node_memory=(\S+)`", text):
         limit = MemoryLimit(found[1], gb * GB, now["own"])
         assert not limit_objection({"n1": {"memory": now}}, found[1]) and not limit.advice(nodes)
@@ -134,13 +143,86 @@ def test_advised_limit_is_accepted_safe_and_enough(gb, nodes, setting, fill):
     ],
 )
 def test_nodes_are_advised_only_where_and_as_many_as_help(now, machines, told):
-    text = how_to_make_room(now, machines, [], "shop", 0)
+    text = advice_for(now, machines)
     assert told in text and ("node add" in text) == bool(told)
+
+
+@pytest.mark.parametrize(
+    ("zones", "machines", "told"),
+    [
+        ("abc", "123", "a node on a further machine in each of the zones 'a', 'b', 'c' with"),
+        ("aabbcc", "123456", "a node on a further machine in each of the zones 'a', 'b', 'c' with"),
+        ("abbcc", "12345", "a node on a further machine in zone 'a' with"),
+        ("abcde", "12345", "a node on a further machine in zone 'a' with"),
+        ("aaa", "112", "2 nodes on further machines with"),
+    ],
+)
+def test_advised_nodes_are_where_they_relieve(zones, machines, told):
+    assert told in advice_for(memory(1000), machines, zones=zones)
+
+
+@pytest.mark.parametrize("zone", ["eu-1", "a b", "it's $HOME", "-x"])
+def test_zone_is_one_word_of_the_advised_command(zone):
+    text = advice_for(memory(1000), [""] * 5, zones=[zone, *"ccdd"])
+    [command] = re.findall(r"`dynamo-ray node add -c shop (.*?)`", text)
+    assert shlex.split(command) == [f"--zone={zone}"]
+
+
+@pytest.mark.parametrize("has_machines", [False, True])
+@pytest.mark.parametrize("kept", [0.95, 0.6])
+@pytest.mark.parametrize(
+    "places",
+    ["a1 b2 c3", "a1 a2 b3 b4 c5 c6", "a1 a1 a2", "a1 a2 b3", "a1 b2 b3 c4 c5", "a1 b2 c3 d4"],
+)
+def test_advised_nodes_take_enough_in_the_real_plan(places, kept, has_machines):
+    def member(at, zone, machine):
+        return Member(bytes([at]) * 8, f"n{at}", zone, machine=machine * has_machines)
+
+    ring = claim([member(at, *one) for at, one in enumerate(places.split())], partitions=64)
+    seats = [Seat(one.zone, one.machine) for one in ring.members]
+    for own, seat in zip(ring.members, seats, strict=True):
+        count, zones = relieving(seat, seats, 3, kept)
+        new = [member(at, zone, f"m{at}") for at, zone in enumerate(zones * count, 10)]
+        before, after = plan(ring, add=new).copies()[own.node]
+        assert count and after < kept * before + 1
+
+
+def test_limit_that_gives_one_node_room_is_accepted_although_another_stays_full():
+    first, second = (memory(used, "50%", machine=4 * 2**30) for used in (2147, 2577))
+    [setting] = re.findall(r"node_memory=(\S+)`", advice_for(first, "abc", others=[second]))
+    statuses = {"n1": {"memory": first}, "n2": {"memory": second}}
+    assert setting == "59%" and not limit_objection(statuses, setting)
+    assert limit_objection(statuses, "50.5%").endswith("give a higher limit")
+
+
+@pytest.mark.parametrize(
+    ("setting", "small_gib", "used_mb", "told"),
+    [
+        ("2GB", 3, 1900, "give the smaller machines more memory"),
+        ("2GB", 3, 500, "node_memory=3815MiB"),
+        ("2GB", 4, 1900, "node_memory=2457MiB"),
+        ("50%", 4, 1900, "node_memory=59%"),
+        ("50%", 2, 1000, "give the smaller machines more memory"),
+    ],
+)
+def test_advised_limit_suits_a_smaller_machine(setting, small_gib, used_mb, told):
+    large, small = memory(0, setting), memory(used_mb, setting, machine=small_gib * 2**30)
+    large["used"] = large["bound"]
+    text = advice_for(large, "abc", others=[small])
+    assert told in text
+    for one in re.findall(r"node_memory=(\S+)`", text):
+        assert not limit_objection({"n1": {"memory": large}, "n2": {"memory": small}}, one)
+
+
+def test_refusal_names_a_machine_that_caps_the_limit():
+    large, small = memory(2000, "2GB"), memory(1900, "2GB", machine=3 * GB)
+    why = limit_objection({"n1": {"memory": large}, "n2": {"memory": small}}, "3815MiB")
+    assert "as its machine has only 3,000.0 MB" in why and "higher limit" not in why
 
 
 def test_weaker_backups_are_the_last_remedy():
     now = memory(1000, live=83, dead=17, kept_for_backups=17)
-    text = how_to_make_room(now, "abc", [], "shop", 864_000)
+    text = advice_for(now, "abc", 864_000)
     commands = re.findall(r"`dynamo-ray (.*?)`", text)
     assert commands == [
         "settings -c shop node_memory=1908MiB",

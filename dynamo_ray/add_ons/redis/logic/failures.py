@@ -15,8 +15,8 @@ NO_MAJORITY = (
     " retry later, and see `dynamo-ray status`"
 )
 FULL = (
-    "OOM the cluster is full and evicts nothing, so the command had no effect; delete keys or add"
-    " nodes, and see `dynamo-ray usage` and `dynamo-ray status`"
+    "OOM the cluster is full and evicts nothing, so the command had no effect; `dynamo-ray status`"
+    " says how to make room"
 )
 OVERLOADED = (
     "OVERLOADED the cluster did not get to the command in time, so it had no effect; retry later"
