@@ -34,7 +34,7 @@ from dynamo_ray.core.membership.slots import Placement, placed
 from dynamo_ray.core.setting_changes import with_values
 from dynamo_ray.errors import DataDirectoryError, parts_of, reword
 from dynamo_ray.process.leftovers import is_leftover
-from dynamo_ray.profiles import copies, locks, stop_marks
+from dynamo_ray.profiles import copies, stop_marks
 from dynamo_ray.profiles.copies import Content
 from dynamo_ray.profiles.files import (
     CONFIG_FILE,
@@ -144,11 +144,10 @@ def keep_config(folder: Path, config: ClusterConfig) -> bool:
 
 
 def keep_rate_limits(folder: Path, cluster_id: bytes, values: Mapping[str, int]) -> bool:
-    with locks.editing(folder):
-        if (stored := _file_or_copy(folder)) is None:
-            return False
-        settings = with_values(stored.config.settings, values)
-        return _keep(folder, cluster_id, config=replace(stored.config, settings=settings))
+    if (stored := _file_or_copy(folder)) is None:
+        return False
+    settings = with_values(stored.config.settings, values)
+    return _keep(folder, cluster_id, config=replace(stored.config, settings=settings))
 
 
 def keep_node_memory(folder: Path, cluster_id: bytes, node_memory: str) -> bool:
@@ -180,7 +179,6 @@ def keep_deleting(folder: Path, cluster_id: bytes, left: dict[str, list[str] | N
     return _keep(folder, cluster_id, deleting=left)
 
 
-@locks.saving()  # or the copies could end with what the slower of two commands has read
 def save_anywhere(folders: Iterable[Path], keep: Callable[..., bool], *args: Any) -> str:
     """Save a setting in CLUSTER.json and its copies, on all machines. Return an error or "".
 
@@ -287,17 +285,16 @@ def _keep(folder: Path, cluster_id: bytes, **defaults: Any) -> bool:
 
     Other settings are kept. Returns False, without writing, if `folder` does not hold this cluster.
     """
-    with locks.editing(folder):
-        saved = saved_in(folder)
-        if saved is None or saved.content["cluster_id"] != cluster_id.hex():
-            return False
-        if stored := read_stored(folder):
-            save_defaults(replace(stored, **defaults))
-        if not saved.is_file:
-            with _writing(folder / copies.COPY_FILE), copies.editing(folder, saved.content) as copy:
-                content = content_for_copy(replace(from_copy(folder, copy.content), **defaults))
-                ids = content["secret_ids"] or copy.content["secret_ids"]
-                copy.change(content | {"secret_ids": ids})
+    saved = saved_in(folder)
+    if saved is None or saved.content["cluster_id"] != cluster_id.hex():
+        return False
+    if stored := read_stored(folder):
+        save_defaults(replace(stored, **defaults))
+    if not saved.is_file:
+        with _writing(folder / copies.COPY_FILE), copies.editing(folder, saved.content) as copy:
+            content = content_for_copy(replace(from_copy(folder, copy.content), **defaults))
+            ids = content["secret_ids"] or copy.content["secret_ids"]
+            copy.change(content | {"secret_ids": ids})
     return True
 
 
@@ -365,8 +362,7 @@ def founded_anew(stored: StoredCluster, do_on: Callable[..., Any] = do_here) -> 
 def note_founded(started: StoredCluster) -> StoredCluster:
     """Record durably that a new cluster's nodes are up, and may have data from now on."""
     if started.founding:
-        with locks.editing(started.folder):
-            save_defaults(replace(read_file(started.folder / CONFIG_FILE), founding=False))
+        save_defaults(replace(read_file(started.folder / CONFIG_FILE), founding=False))
     return replace(started, founding=False)
 
 

@@ -5,6 +5,7 @@ A copy has every key of the file, but only the ids of the secrets, and this mach
 secret. Whoever has that token can get the secret from Ray anyway.
 """
 
+import fcntl
 import json
 import os
 import zlib
@@ -15,7 +16,6 @@ from pathlib import Path
 from typing import Any
 
 from dynamo_ray.core.secret_shares import masked, secret_id, share_of
-from dynamo_ray.profiles import locks
 from dynamo_ray.profiles.files import CONFIG_FILE, sync_folder, write_private
 from dynamo_ray.ray_adapter import ray_internals
 
@@ -101,8 +101,10 @@ def editing(folder: Path, default: Content) -> Iterator[Copy]:
 
     If the directory has no copy for the same cluster, a new one has the content `default`.
     """
-    with locks.editing(folder):  # the nodes of a machine share the copy
-        folder.stat()  # a deleted directory must stay deleted
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        with suppress(OSError):  # the file system does not support locks
+            fcntl.flock(descriptor, fcntl.LOCK_EX)  # the nodes of a machine share the copy
         copy = read_copy(folder)
         before = copy and asdict(copy)
         if copy is None or copy.content["cluster_id"] != default["cluster_id"]:
@@ -112,6 +114,8 @@ def editing(folder: Path, default: Content) -> Iterator[Copy]:
             stored = {"checksum": _checksum(after), "copy": after}
             write_private(folder / COPY_FILE, json.dumps(stored, indent=1))
             sync_folder(folder)
+    finally:
+        os.close(descriptor)
 
 
 def delete_copy(folder: Path, cluster_id: bytes) -> None:

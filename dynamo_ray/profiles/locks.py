@@ -1,9 +1,8 @@
-"""Locks that keep two processes from starting, stopping or saving one cluster at the same time."""
+"""Lock files that keep two processes from starting or stopping one cluster at the same time."""
 
 import errno
 import fcntl
 import os
-import threading
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -19,7 +18,6 @@ from dynamo_ray.profiles.files import NAME_PATTERN, NO_SPACE, advice_for, home
 
 TRIES, RETRY_S = 10, 0.01
 _held: ContextVar[frozenset[str]] = ContextVar("held", default=frozenset())
-_held_folders: set[tuple[int, Path]] = set()  # with the thread that holds each
 
 
 def is_held(folder: str | os.PathLike[str]) -> bool:
@@ -133,33 +131,6 @@ def stopping(name: str) -> Iterator[None]:
             file = stack.enter_context(path.open("a+"))
             _lock(file, wait=False)
             stack.enter_context(_record_holder(file, name, is_stop=True))
-        yield
-
-
-@contextmanager
-def editing(folder: Path) -> Iterator[None]:
-    """Wait until nobody else edits the files in `folder`, and keep others out. Calls may nest.
-
-    If the folder is missing, or its file system has no locks, continue without the lock.
-    """
-    with ExitStack() as stack:
-        if (key := (threading.get_ident(), folder)) not in _held_folders:
-            with suppress(OSError):
-                descriptor = os.open(folder, os.O_RDONLY)
-                stack.callback(os.close, descriptor)
-                fcntl.flock(descriptor, fcntl.LOCK_EX)
-            _held_folders.add(key)
-            stack.callback(_held_folders.remove, key)
-        yield
-
-
-@contextmanager
-def saving() -> Iterator[None]:
-    """Take turns with this user's other commands on this machine that save a cluster's settings."""
-    folder = home() / "starting"  # the lock files' folder, which is never a data directory
-    with suppress(OSError):
-        folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-    with editing(folder):
         yield
 
 

@@ -1,14 +1,12 @@
 """Tests of `start` arguments: they define a new cluster, and must match an existing one."""
 
 import errno
-import fcntl
 import json
 import os
 import sys
 import threading
 from contextlib import nullcontext
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -113,45 +111,6 @@ def test_encryption_setting_persists_until_changed(tmp_path: Path) -> None:
     ]  # fmt: skip
     assert start("./secret") == str(Path("secret").absolute()), "a path must mean a folder"
     assert start("~/tls") == str(Path.home() / "tls")
-
-
-def is_locked(folder: Path) -> bool:
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return True
-    finally:
-        os.close(descriptor)
-    return False
-
-
-@pytest.mark.parametrize(
-    ("keep", "value"),
-    [(founding.keep_node_memory, "2GB"), (founding.keep_rate_limits, {}), (keep_encryption, "ray")],
-)
-def test_other_writers_are_kept_out_from_reading_to_writing(tmp_path, monkeypatch, keep, value):
-    folder, seen = tmp_path / "x", []
-    cluster_id = create_or_read(folder, "x", arguments()).config.cluster_id
-
-    def spy(real, *given, **named):
-        seen.append(is_locked(folder))
-        return real(*given, **named)
-
-    for name in ("read_file", "write_stored"):
-        monkeypatch.setattr(founding, name, partial(spy, getattr(founding, name)))
-    assert keep(folder, cluster_id, value) and seen and all(seen) and not is_locked(folder)
-
-
-def test_commands_take_turns_in_saving_on_all_machines(tmp_path, monkeypatch):
-    monkeypatch.setenv("DYNAMO_RAY_HOME", str(tmp_path))
-    saved, seen = founding.Saved({"spread": True}, 1, True), []
-    monkeypatch.setattr(founding.actors.placement, "do_on_each", lambda *_: [saved])
-    turn = tmp_path / "starting"
-    monkeypatch.setattr(founding, "update_copies", lambda *_: seen.append(is_locked(turn)))
-    for _ in range(2):
-        assert not founding.save_anywhere([tmp_path / "x"], founding.keep_all, bytes(16))
-    assert seen == [True, True] and not is_locked(turn)
 
 
 def test_encryption_change_is_saved_only_if_the_cluster_id_matches(tmp_path: Path) -> None:
