@@ -20,9 +20,12 @@ def test_limit_rises_during_an_upgrade_and_never_falls_below_the_use(ray_here, t
         wait(lambda: cluster.status().nodes[0].memory.get("used", 0) > 140 * 10**6)
         with too_low:
             cluster.change_settings(r=1, node_memory="128MiB")
-        with upgrade_lock("limited"):
+        unsaved = pytest.raises(dynamo_ray.UnavailableError, match="in the running nodes")
+        with upgrade_lock("limited"), unsaved:
             cluster.change_settings(node_memory="600MB")
         wait(lambda: cluster.status().nodes[0].memory.get("bound") == 600 * 10**6)
+        assert read_stored(tmp_path / "data").node_memory == "500MB", "the upgrade writes it too"
+        cluster.change_settings(node_memory="600MB")
     with too_low:
         dynamo_ray.start("limited", node_memory="128MiB", **options)
     assert read_stored(tmp_path / "data").node_memory == "600MB"

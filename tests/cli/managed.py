@@ -69,7 +69,7 @@ class Managed(node_changes.NodeChanges):
         patch(placement, do_on=lambda _, work, *given: work(*given), name_disks=nothing)
         machines = [Machine(*one, "") for one in zip(self._machines, self._zones, strict=False)]
         patch(presence, machines_for_node=lambda *_: machines)
-        patch(rolling_restart, observe=self._observe)
+        patch(rolling_restart, observe=self._observe, upgrade_lock=nullcontext)
         patch(reconfiguring, _save=nothing)
         patch(ray_internals, kv_get=lambda key, namespace: self._kv.get(key), kv_put=self._kv_put)
         patch(start_arguments, MIN_MEMORY=0)

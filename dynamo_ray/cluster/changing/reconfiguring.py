@@ -169,10 +169,12 @@ def _change_memory(
     cluster_id = observed.place.config.cluster_id
     before = live_settings.read(cluster_id).node_memory or observed.place.node_memory
     if not dry_run:
-        _save(observed, keep_node_memory, cluster_id, memory)
+        # The nodes get it first, because an upgrade that holds the lock may be waiting for room.
         live_settings.write_memory(cluster_id, memory)
-        note("changed", NODE_MEMORY)
+        note("changed", f"{NODE_MEMORY} in the running nodes")
         actors.fleet.announcing.announce_settings(cluster)
+        with actors.rolling_restart.upgrade_lock(cluster):
+            _save(observed, keep_node_memory, cluster_id, memory)
     changes = {} if memory == before else {NODE_MEMORY: (before or "default", memory)}
     return changes, (risk,) if risk else ()
 
