@@ -16,7 +16,8 @@ what it was in the last install or upgrade, or else gets its default. These entr
 {{- if not $state }}
   {{- /* The disks of a dependency of release 0.11 have the release's name. */}}
   {{- $old := lookup "v1" "ConfigMap" $namespace (print .Release.Name "-state") }}
-  {{- if hasKey (dig "data" "values" "{}" $old | fromJson) "node_memory" }}
+  {{- $owner := lookup "v1" "ConfigMap" $namespace (print .Release.Name "-values") | dig "data" "alias" .Chart.Name }}
+  {{- if and (hasKey (dig "data" "values" "{}" $old | fromJson) "node_memory") (eq $owner .Chart.Name) }}
     {{- $name = .Release.Name }}
     {{- $state = $old }}
   {{- end }}

@@ -9,3 +9,4 @@ metadata:
   annotations:
     helm.sh/resource-policy: keep
     dynamo-ray/chart: {{ .Values.all | quote }}
+data: {alias: {{ .Chart.Name | quote }}}

@@ -127,12 +127,16 @@ class Reconciler:
         if obstacle and step in (Step.WAIT, Step.DONE):
             step = Step.WAIT
             self._note(f"the next outdated pod waits, because {obstacle}")
+        elif step in (Step.WAIT, Step.DONE) and storage.digest != values.digest:
+            # No member restarts meanwhile, so the health pod need not hold up evictions.
+            self._done = storage.digest if storage.is_updated else ""
+            self._note("Helm has not applied the values; if it failed, retry or `helm rollback`")
         elif step is Step.WAIT and seen and seen.lacks_room and not seen.has_memory:
             self._note(seen.lacks_room)
         elif step is Step.WAIT:
             self._note("the new settings wait until all pods are up to date and healthy")
         elif step is Step.DONE:
-            self._done = values.digest if seen and seen.is_updated else ""
+            self._done = storage.digest if storage.is_updated else ""
             self._note("")
         else:
             self._take(step, names, values, len(report.pods))

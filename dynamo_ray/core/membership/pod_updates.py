@@ -57,8 +57,7 @@ def _obstacle(
     # Such a pod takes nothing away, and the update may be its cure.
     if not pod.is_ready and all(statuses[name]["state"] == "down" for name in own):
         return ""
-    has_stand_in = any(one.is_ready for one in pods if one != pod)  # for its coordinator
-    if has_stand_in and any(idle_s.get(name, 0) >= IDLE_S for name in own):
+    if _costs_only_a_coordinator(pod, pods) and any(_is_idle(x, statuses, idle_s) for x in own):
         return ""
     if not statuses:
         return "no member answers"
@@ -71,6 +70,18 @@ def _obstacle(
     found = [one.text for one in problems(statuses, moving) if _blocks(one, statuses, own, full)]
     found += [text for name, text in waiting_for_partitions(statuses).items() if name not in own]
     return next(iter(found), "")
+
+
+def _costs_only_a_coordinator(pod: Pod, pods: Sequence[Pod]) -> bool:
+    """Return whether another pod serves clients, and all that were replaced before are back."""
+    others = [one for one in pods if one != pod]
+    return any(x.is_ready for x in others) and all(x.is_ready for x in others if x.is_updated)
+
+
+def _is_idle(name: str, statuses: Statuses, idle_s: Mapping[str, float]) -> bool:
+    """Return whether a node has long served nobody, by its own word or that of a coordinator."""
+    is_unheard = any(name in one.get("suspected", ()) for one in statuses.values())
+    return idle_s.get(name, 0) >= IDLE_S and (statuses[name]["state"] != "down" or is_unheard)
 
 
 def _blocks(problem: Problem, statuses: Statuses, own: set[str], full: set[str]) -> bool:

@@ -173,6 +173,7 @@ def test_head_counts_for_how_long_a_node_has_been_down(store, monkeypatch):
     store.change_template()
     status = store.status()
     status.nodes[:2] = [NodeStatus(f"n{at}", "down", machine=f"carts-{at}") for at in range(2)]
+    status.coordinators.append({"name": "c1", "state": "up", "suspected": {"n0": 1, "n1": 1}})
     store.loop._status = lambda: status
     for now, ending in (0, []), (59, []), (60, []), (62, ["carts-1"]):
         monkeypatch.setattr(head, "time", mock.Mock(monotonic=lambda now=now: now))
@@ -189,6 +190,11 @@ def test_memory_limit_that_would_stop_writes_waits_and_holds_up_no_new_node(stor
     assert store.settle()[0] == (Step.ADD_NODE, "first")
 
 
+def fail_after_the_hook(store, values):
+    state.write(store.api, "carts", values=values)
+    assert store.settle() == store.settle() == [] and "helm rollback" in store.loop._problem
+
+
 def change_settings(store):
     store.problem = "error: refused"
     store.roll_out(SECOND._replace(digest="first"))
@@ -203,6 +209,8 @@ def change_settings(store):
         (lambda store: store.change_template(), "up to date"),
         (lambda store: store.roll_out(SECOND), "up to date"),
         (change_settings, "yet to apply"),
+        (lambda store: fail_after_the_hook(store, FIRST._replace(digest="second")), ""),
+        (lambda store: fail_after_the_hook(store, SECOND), ""),
         (lambda store: store.counts.update(readyReplicas=2), "are ready"),
         (lambda store: store.api.pop(("statefulsets", "carts")), "up to date"),
     ],

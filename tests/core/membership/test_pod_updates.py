@@ -61,10 +61,14 @@ def test_full_pods_are_not_held_up_by_their_hints_for_each_other():
 
 
 def test_pod_whose_node_has_long_served_nobody_is_replaced_while_others_are_down():
-    nodes = ["whole", "silent", "silent"]
+    witness = WHOLE | {"suspected": {"n1": 60, "n2": 60}}
+    nodes = [witness, "silent", "silent"]
     assert chosen(nodes, n1=59, n2=59) is None
     assert chosen(nodes, n1=60, n2=59) == 1
-    assert chosen(["dead", "dead", "silent"], updated=[0, 1], n2=60) is None, "the last coordinator"
+    assert chosen(["whole", "silent", "silent"], n1=60, n2=60) is None, "only the head is cut off"
+    assert chosen([witness, "silent", "dead"], updated=[2], n1=60) is None, "a bad image"
+    alone = {"state": "recovering"}
+    assert chosen([alone], n0=60) == 0 and chosen([alone, "replaying"], n0=60) is None
 
 
 def test_dead_pods_are_replaced_also_if_nothing_else_runs():

@@ -279,5 +279,56 @@ def test_dependency_of_release_0_11_keeps_the_name_of_its_disks(upgraded, tmp_pa
     (chart := parent_of(tmp_path / "parent", "a")).joinpath("templates/own.yaml").unlink()
     state = state_of_0_11()
     assert ("StatefulSet", "carts") in upgraded(state, chart=chart, image="a.image=x")
+    later = state | upgraded(state, chart=chart, image="a.image=x")
+    both = parent_of(tmp_path / "both", "a", "b")
+    (both / "templates/own.yaml").unlink()
+    objects = upgraded(later, "b.image=x", chart=both, image="a.image=x")
+    assert {("StatefulSet", "carts"), ("StatefulSet", "carts-b")} <= objects.keys()
     state["ConfigMap", "carts-state"]["data"] = {"values": "the parent's own"}
     assert ("StatefulSet", "carts-a") in upgraded(state, chart=chart, image="a.image=x")
+
+
+@pytest.mark.parametrize("values", ["", "storage.onePerHost=false", "storage.readZones=false"])
+def test_hosts_count_as_zones_if_pods_share_them_or_cannot_read_their_labels(values):
+    objects = rendered(values)
+    [storage] = objects["StatefulSet", "carts"]["spec"]["template"]["spec"]["containers"]
+    assert storage["args"][1] == ("hosts" if values else "labels")
+    assert ("ClusterRole" in {kind for kind, _ in objects}) == (not values)
+
+
+def test_settings_of_the_store_do_not_change_its_pods():
+    before, after = rendered(), rendered(f"replicas=4,r=1,durability=written,{EVERYTHING}")
+    for name in "carts", "carts-head":
+        pod = [one["StatefulSet", name]["spec"]["template"] for one in (before, after)]
+        assert pod[0] == pod[1]
+
+
+def test_all_pods_pass_pod_security_restricted():
+    pods = pods_in(rendered(EVERYTHING))
+    assert len(pods) == 7
+    for pod in pods:
+        for container in pod["containers"]:
+            context = pod["securityContext"] | container["securityContext"]
+            assert context["runAsNonRoot"] and context["allowPrivilegeEscalation"] is False
+            assert context["seccompProfile"] == {"type": "RuntimeDefault"}
+            assert context["capabilities"] == {"drop": ["ALL"]}
+
+
+@pytest.mark.parametrize(
+    ("values", "named"),
+    [
+        ("image=", "image is empty"),
+        ("replica=4", "replica"),
+        ("replicas=2", "do not fit"),
+        ("w=4", "do not fit"),
+        ("durability=always", "durability"),
+        ("storage.memory=8GB", "memory"),
+        ("redisPort=7400", "redisPort"),
+        ("redisPort=6379", "encryption=false"),
+        ("backup.schedule=@daily", "backup.uri"),
+        ("backup.schedule=daily,backup.claim=backups", "schedule"),
+    ],
+)
+def test_wrong_values_are_refused(values, named):
+    done = helm("template", "carts", values=values)
+    assert done.returncode and named in done.stderr
