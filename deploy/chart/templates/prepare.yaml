@@ -9,7 +9,7 @@
 rules:
   - {apiGroups: [""], resources: [secrets, configmaps], verbs: [create]}
   - {apiGroups: [""], resources: [configmaps], resourceNames: [{{ $name }}-state], verbs: [get, patch]}
-  - {apiGroups: [""], resources: [configmaps], resourceNames: [{{ $name }}-values], verbs: [get]}
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [{{ $name }}-values, {{ .Release.Name }}-values, {{ .Release.Name }}-state], verbs: [get]}
   - {apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ $name | quote }}], verbs: [get]}
 ---
 apiVersion: batch/v1

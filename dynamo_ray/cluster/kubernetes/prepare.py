@@ -49,6 +49,12 @@ def prepare(api: Api, name: str, values: Values, random_secrets: tuple[str, ...]
         return {"metadata": {"name": own_name, "labels": labels, "annotations": NOT_PRUNED}}
 
     check_memory(values.node_memory)
+    if values.release not in ("", name) and _has_store_of_0_11(api, values.release):
+        raise BadRequestError(
+            f"the store {values.release} of release 0.11 exists, but this dependency would start an"
+            f" empty one named {name}; upgrade with Helm itself, which keeps the name, or install"
+            f" the chart as a release of its own named {values.release}"
+        )
     api.create("configmaps", named(f"{name}-state"))
     storage = storage_set.read(api, name)
     pods = storage and Pods(storage.replicas, storage.disks)
@@ -63,6 +69,12 @@ def prepare(api: Api, name: str, values: Values, random_secrets: tuple[str, ...]
     state.write(api, name, values=values)
     if pods is not None:
         _wait_for_head(api, name, values, pods)
+
+
+def _has_store_of_0_11(api: Api, name: str) -> bool:
+    """Return whether there is a store `name` that no later chart has taken over."""
+    found = api.get("configmaps", f"{name}-state") or {}
+    return "report" in found.get("data", {}) and not api.get("configmaps", f"{name}-values")
 
 
 def _limit(values: Values) -> int:

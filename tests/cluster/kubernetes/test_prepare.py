@@ -126,6 +126,16 @@ def test_hook_refuses_defaults_that_would_change_the_store(api, monkeypatch, rec
     assert state.read(api, "carts").values.replicas == 5
 
 
+def test_dependency_starts_no_empty_store_in_place_of_one_of_release_0_11(api):
+    values = VALUES._replace(release="carts")
+    with pytest.raises(BadRequestError, match="an empty one named carts-kv"):
+        prepare.prepare(api, "carts-kv", values, ())
+    assert ("configmaps", "carts-kv-state") not in api
+    api["configmaps", "carts-values"] = {"data": {"alias": "other"}}
+    prepare.prepare(api, "carts-kv", values, ())
+    assert state.read(api, "carts-kv").values == values
+
+
 def test_hook_outlasts_an_absent_api_server_but_not_its_own_account(api, monkeypatch):
     errors = [ApiError("away"), ApiError("away"), ApiError("revoked", is_passing=False)]
 
