@@ -124,7 +124,7 @@ def chosen(text, expected, wanted):
 
 
 def little_share(monkeypatch):
-    """Let three nodes share 6 MB, as a percentage of a tiny machine."""
+    """Set a memory limit that is a percentage of a tiny machine, so three nodes share 6 MB."""
     monkeypatch.setattr(host, "memory", lambda: 60_000_000)
     monkeypatch.setattr("dynamo_ray.core.node.memory_limit.MIN_DATA_BYTES", 0)
     little_memory(monkeypatch, "10%")

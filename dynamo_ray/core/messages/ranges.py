@@ -25,8 +25,8 @@ from dynamo_ray.core.versions.version import (
 
 NO_LENGTH = bytes(4)
 NOTHING, SIZES, TTLS = range(3)
-"""What a listing can measure of each key: about the bytes of its values, or the ms that an exact
-key has left, which are 0 if it has no TTL."""
+"""The measures that a listing can return for each key: none, the approximate bytes of its values,
+or the ms that an exact key has left, which are 0 if it has no TTL."""
 
 
 @value

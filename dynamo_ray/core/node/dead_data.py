@@ -32,7 +32,7 @@ def split_of(status: Mapping[str, Any]) -> dict[str, int]:
 
 
 class Surroundings(NamedTuple):
-    """What the remedies for one node depend on in its cluster."""
+    """The facts about a cluster that decide which remedies can help one of its full nodes."""
 
     cluster: str
     copies: int

@@ -14,7 +14,7 @@ from dynamo_ray.core.membership.claim import shares
 
 
 class Seat(NamedTuple):
-    """What decides a node's share of the data."""
+    """A node's zone, machine and weight, which decide its share of the data."""
 
     zone: str = ""
     machine: str = ""
