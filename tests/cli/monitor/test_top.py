@@ -122,10 +122,15 @@ def test_top_uses_ascii_in_terminal_without_unicode() -> None:
 
 @pytest.mark.extended
 def test_top_in_pipe_prints_once(dr: Command, carts: Threaded) -> None:
-    done = dr("top")
-    assert done.code == 0 and b"\x1b" not in done.out
-    text = done.out.decode()
-    assert "5 nodes up" in text and [line for line in text.splitlines() if line.startswith("n5 ")]
+    for _ in range(10):  # a node that answers one poll late does not count as up
+        done = dr("top")
+        assert done.code == 0 and b"\x1b" not in done.out
+        text = done.out.decode()
+        is_well = "All is well" in text or "short of CPU time" in text
+        if is_well and "5 of 5 nodes up" in text:
+            break
+    assert is_well and "5 of 5 nodes up" in text
+    assert [line for line in text.splitlines() if line.startswith("n5 ")]
 
 
 class Terminal:

@@ -65,7 +65,13 @@ def test_ui_serves_page_until_interrupted(running: subprocess.Popen[str]) -> Non
     link = running.stdout.readline().strip()
     assert link.startswith("http://127.0.0.1:")
     assert '<script type="module" src="page/page.js">' in get(link)
-    assert summary_at(link)["totals"]["nodes"] == 5
+    for _ in range(300):  # a member that answers one poll late does not count as up
+        totals, verdict = (summary := summary_at(link))["totals"], summary["verdict"]
+        is_well = verdict["level"] == "good" or "short of CPU time" in str(verdict)
+        if is_well and totals["nodes_up"] == 5:
+            break
+        time.sleep(0.2)
+    assert is_well and totals["nodes_up"] == totals["nodes"] == 5
     running.send_signal(signal.SIGINT)
     assert running.wait(60) == 0
     assert running.communicate()[1].endswith("until you press Ctrl-C:\n")  # no traceback follows
